@@ -13,13 +13,11 @@ over memory. `Accumulator.flush` adds them to the sum, which releases the caller
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from typing import Any, Protocol
 
 import numpy as np
 
-from hpcps import kernels
-from hpcps.compression.dispatch import to_builtin
+from hpcps.compression import dispatch
+from hpcps.compression.encoder import Device
 from hpcps.core.codecs import Codec
 from hpcps.errors import ProtocolError, version_error
 from hpcps.kernels import Bytes, RealArray
@@ -28,40 +26,20 @@ from hpcps.kernels.gpu.arrays import address_of
 __all__ = ["Accumulator"]
 
 
-class Arithmetic(Protocol):
-    """The host or device that computes the sums."""
-
-    def empty(self, numel: int, dtype: Any) -> Any:
-        """Allocate an array for a sum."""
-
-    def decode_accumulate(
-        self, acc: Any, payloads: Sequence[Bytes], codecs: Sequence[int], weights: Sequence[float], *, assign: bool
-    ) -> None:
-        """Like `hpcps.kernels.decode_accumulate`; only built-in codecs reach it."""
-
-
-class _Host:
-    def empty(self, numel: int, dtype: Any) -> Any:
-        return np.empty(numel, dtype)
-
-    def decode_accumulate(self, acc: Any, *terms: Any, assign: bool) -> None:
-        kernels.decode_accumulate(acc, *terms, assign=assign)
-
-
 class Accumulator:
     """Computes a weighted sum of payloads in arrival order.
 
     Args:
         numel: elements of the shard, at least 1.
         dtype: ``float32`` or ``float64``; the dtype of the shard and of the sum.
-        place: computes the sums; None for the host.
+        device: computes the sums; None for the host.
     """
 
     max_pending = 8
     """Maximum payloads per pass; adding one more sums the pending ones first."""
 
-    def __init__(self, numel: int, dtype: str, place: Arithmetic | None = None) -> None:
-        self._place: Arithmetic = place or _Host()
+    def __init__(self, numel: int, dtype: str, device: Device | None = None) -> None:
+        self._device = device
         self._numel = numel
         self._dtype = np.dtype(dtype)
         self._smallest_total = float(np.finfo(self._dtype).tiny)
@@ -137,7 +115,7 @@ class Accumulator:
                 " and an empty accumulator; build the same model on every rank",
                 op="accumulate",
             )
-        self._sum = self._place.empty(self._numel, self._dtype)
+        self._sum = (self._device or np).empty(self._numel, self._dtype)
         self._has_sum = True
         self._sum[:] = total
 
@@ -145,10 +123,10 @@ class Accumulator:
         if not self._payloads:
             return
         if self._sum is None:
-            self._sum = self._place.empty(self._numel, self._dtype)
+            self._sum = (self._device or np).empty(self._numel, self._dtype)
         try:
-            payloads, codecs = to_builtin(self._payloads, self._codecs, self._numel)
-            self._place.decode_accumulate(self._sum, payloads, codecs, weights, assign=not self._has_sum)
+            place = self._device or dispatch
+            place.decode_accumulate(self._sum, self._payloads, self._codecs, weights, assign=not self._has_sum)
         except ValueError as error:
             raise version_error(f"{error}", op="accumulate") from error
         self._has_sum = True

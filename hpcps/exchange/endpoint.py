@@ -13,13 +13,12 @@ from typing import TypeAlias
 import msgspec
 import numpy as np
 
+from hpcps.compression.encoder import Device
 from hpcps.errors import version_error
 from hpcps.exchange.aggregator import Aggregator
-from hpcps.exchange.devices import ResponseEncoder
 from hpcps.exchange.member import Member
-from hpcps.exchange.payload import Traffic
 from hpcps.exchange.plan import ExchangePlan
-from hpcps.exchange.relay import Relay
+from hpcps.exchange.wire import AGGREGATOR_HOP, RELAY_HOP, Wire
 from hpcps.transport.base import NO_BYTES, Bytes, Message, Transport
 from hpcps.transport.probe import Bandwidth, LinkProbe, flood
 from hpcps.transport.tags import Stream, Tag
@@ -75,17 +74,15 @@ class Endpoint:
 
     def __init__(self, transport: Transport, *, timeline: Timeline) -> None:
         self._transport = transport
-        self.traffic = Traffic()
-        self.member: Member = Member(transport, traffic=self.traffic, add_own=self._add_own)
-        self._sums = Aggregator(transport, traffic=self.traffic, timeline=timeline, on_response=self._on_response)
-        self._relay = Relay(transport, traffic=self.traffic, timeline=timeline, on_response=self.member.on_response)
-        self._relay.add_above = self._sums.add_own
-        self._has_racks = False
+        self.wire = Wire(transport)
+        self.member = Member(self.wire)
+        self._sums = Aggregator(self.wire, AGGREGATOR_HOP, timeline=timeline)
+        self._relay = Aggregator(self.wire, RELAY_HOP, timeline=timeline)
         self._numbers = itertools.count()
         self._waiting: dict[int, _Respond] = {}
         transport.handlers[Tag.REQUEST] = self._on_incoming
 
-    def use_device(self, device: ResponseEncoder | None) -> None:
+    def use_device(self, device: Device | None) -> None:
         """Offer the device the chunks that this rank sums, starting with the next plan. Thread-safe."""
         self._sums.device = device
 
@@ -97,12 +94,6 @@ class Endpoint:
         number = next(self._numbers)
         self._waiting[number] = respond
         self._transport.call(partial(self._send, rank, number, request, body))
-
-    def _add_own(self, number: int, payload: Bytes) -> None:
-        (self._relay if self._has_racks else self._sums).add_own(number, payload)
-
-    def _on_response(self, number: int, payload: Bytes) -> None:
-        (self._relay if self._has_racks else self.member).on_response(number, payload)
 
     def _send(self, rank: int, number: int, message: Request | _Flood | _Response, body: Bytes = NO_BYTES) -> None:
         self._transport.send(rank, Tag.REQUEST, msgspec.msgpack.encode((number, message)), body)
@@ -132,7 +123,7 @@ class Endpoint:
     def _serve(self, request: Request, body: Bytes, respond: _Respond) -> None:
         match request:
             case Install(plan):
-                self._has_racks = bool(plan.racks)
+                self.wire.has_checksums = plan.checksum
                 self._sums.configure(plan)
                 self._relay.configure(plan)
                 if self._transport.rank in plan.in_flight_bytes:

@@ -16,25 +16,33 @@ from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TypeAlias
+from typing import Protocol
 
 import numpy as np
 
 from hpcps.compression import dispatch
-from hpcps.exchange.devices import ResponseTarget
-from hpcps.exchange.payload import AGGREGATOR_HOP, RELAY_HOP, Format, Hop, Traffic, push_format, response_format
+from hpcps.compression.encoder import Encoder
+from hpcps.core.codecs import Codec
 from hpcps.exchange.plan import ExchangePlan
-from hpcps.transport.base import NO_BYTES, Array, Bytes, Message, Transport
+from hpcps.exchange.wire import AGGREGATOR_HOP, RELAY_HOP, Wire
+from hpcps.transport.base import NO_BYTES, Array, Bytes, Message
 from hpcps.transport.in_order import InOrder
 from hpcps.transport.tags import Tag
 
-__all__ = ["Batch", "Member", "NodeMemory", "Payloads", "Round", "Task"]
-
-Payloads: TypeAlias = Mapping[int, Callable[[], tuple[Bytes, int]]]
-"""For each chunk encoded on a device, by number: a function that returns its payload and non-finite count."""
+__all__ = ["Batch", "Member", "NodeMemory", "ResponseTarget", "Round"]
 
 _PROGRESS = struct.Struct("<qq")
 """The sender's counts since the plan began: ready chunks, and gradients whose delegated chunks it has finished."""
+
+
+class ResponseTarget(Protocol):
+    """A worker's device, which receives each sum as it arrives."""
+
+    def decode(self, number: int, codec: Codec, payload: Bytes) -> bool:
+        """Queue the decoding of a response, which may be reused at once. Return False if the host must decode it."""
+
+    def upload(self, number: int) -> None:
+        """Queue the copy of a chunk's sum from this worker's host gradient."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,14 +59,12 @@ class Batch:
 
     Args:
         stop: all chunks below this number are ready.
-        is_on_host: returns whether the device has copied them to the host; None if they are on the host already.
-        payloads: the payloads for the chunks that were encoded on a device.
+        is_on_host: returns whether the device has copied or encoded them; None if they are on the host already.
         on_device: by number, the chunks of a collective plan that MPI sums in device memory.
     """
 
     stop: int
     is_on_host: Callable[[], bool] | None = None
-    payloads: Payloads = field(default_factory=dict)
     on_device: Mapping[int, Array] = field(default_factory=dict)
 
 
@@ -84,7 +90,7 @@ class Round:
 
 
 @dataclass(slots=True, eq=False)
-class Task:
+class _Task:
     """A chunk for which this worker is the delegate."""
 
     number: int
@@ -93,31 +99,22 @@ class Task:
     """The relay of this worker's rack, if the plan has racks."""
     root: int | None
     """The only member that gets the sum; None if all do."""
-    hop: Hop
     gradients: list[Array]
     raw: list[Bytes]
     """Byte views of ``gradients``."""
-    residual: Array | None
-    push: Format
-    response: Format
-    outgoing: Bytes
+    encoder: Encoder
+    response: Codec
     incoming: Bytes
+    """The buffer of an encoded response."""
 
 
 class Member:
-    """One worker's side of the exchange.
+    """One worker's side of the exchange, on this rank's streams."""
 
-    Args:
-        transport: this rank's transport.
-        traffic: byte counters.
-        add_own: passes a chunk's number and payload to the aggregator on this rank.
-    """
-
-    def __init__(self, transport: Transport, *, traffic: Traffic, add_own: Callable[[int, Bytes], None]) -> None:
-        self._transport = transport
-        self._traffic = traffic
-        self._add_own = add_own
-        self._tasks: dict[int, Task] = {}
+    def __init__(self, wire: Wire) -> None:
+        self._wire = wire
+        self._transport = transport = wire.transport
+        self._tasks: list[_Task] = []
         self._num_chunks = self._local_index = 0
         self._is_only_node = True
         self._collective_size = 0
@@ -128,16 +125,17 @@ class Member:
         self._num_ready = self._num_finished = self._num_rounds = self._num_open = 0
         self._round: Round | None = None
         self._batches = InOrder(transport)
-        self._waiting: deque[Task] = deque()
-        self._payloads: dict[int, Callable[[], tuple[Bytes, int]]] = {}
+        self._waiting: deque[_Task] = deque()
         transport.handlers[Tag.PROGRESS] = self._on_progress
 
-    def configure(self, plan: ExchangePlan, memory: Sequence[NodeMemory]) -> None:
+    def configure(self, plan: ExchangePlan, memory: Sequence[NodeMemory]) -> dict[int, Encoder]:
         """Switch to a new plan. No worker on the node may have a gradient in flight.
 
         Args:
             plan: the plan.
             memory: the node's memory, by segment.
+
+        Returns: by number, the encoders of this delegate's chunks. Other threads may use one until its chunk is ready.
         """
         self._transport.wake_interval_s = plan.wake_interval_s
         rank = self._transport.rank
@@ -149,26 +147,17 @@ class Member:
         self._peers = {peer: (0, 0) for peer in plan.nodes[node] if peer != rank}
         self._num_ready = self._num_finished = self._num_rounds = 0
         numbers = [number for number in range(self._num_chunks) if plan.delegate(node, number) == rank]
-        self._tasks = {number: _make_task(plan, number, node, memory) for number in numbers}
+        self._tasks = [_make_task(plan, number, node, memory) for number in numbers]
+        self._hop = RELAY_HOP if plan.racks else AGGREGATOR_HOP
+        return {task.number: task.encoder for task in self._tasks}
 
     def begin(self, round_: Round) -> None:
         """Start the exchange of the next gradient."""
-        self._round, self._waiting, self._num_open = round_, deque(self._tasks.values()), len(self._tasks)
+        self._round, self._waiting, self._num_open = round_, deque(self._tasks), len(self._tasks)
 
     def submit(self, batch: Batch) -> None:
         """Submit chunks that are ready or are being copied from a device."""
         self._batches.call(partial(self._take_batch, batch), when=batch.is_on_host)
-
-    def on_response(self, number: int, payload: Bytes) -> None:
-        """Receive the sum of a chunk. The caller may reuse the payload afterwards."""
-        task = self._tasks[number]
-        target = self._target
-        payload = task.response.open(payload, task.aggregator)
-        if target is not None and target.decode(number, payload):
-            self._close_task()
-        else:
-            dispatch.decode(task.response.codec, payload, task.gradients[self._holder])
-            self._distribute(task)
 
     @property
     def _target(self) -> ResponseTarget | None:
@@ -181,7 +170,6 @@ class Member:
 
     def _take_batch(self, batch: Batch) -> None:
         assert self._round is not None  # set by `begin`
-        self._payloads.update(batch.payloads)
         self._on_device.update(batch.on_device)
         self._round.ready_s.append(time.monotonic())
         self._num_ready = self._num_rounds * self._num_chunks + batch.stop
@@ -208,7 +196,7 @@ class Member:
             self._push(self._waiting.popleft(), round_)
         self._end_if_complete()
 
-    def _push(self, task: Task, round_: Round) -> None:
+    def _push(self, task: _Task, round_: Round) -> None:
         if self._collective_size:
             self._start_collective(task)
             return
@@ -218,18 +206,16 @@ class Member:
         if self._is_only_node:
             self._distribute(task)
             return
-        payload = self._encode(task, round_)
+        _, payload, num_not_finite = task.encoder.encode(task.gradients[self._holder])
+        if num_not_finite:
+            round_.num_not_finite[task.segment] += num_not_finite
         raw = task.raw[self._holder]
         # The response cannot arrive before the aggregator has the whole push, so both can use the gradient's memory.
-        into = raw if task.response.is_plain else task.incoming
-        if task.aggregator == self._transport.rank:
-            self._add_own(task.number, task.push.open(payload, task.aggregator))
-            return
-        self._transport.read(task.aggregator, task.hop.response, into, partial(self._on_received, task))
-        self._transport.write(task.aggregator, task.hop.push, payload)
-        self._traffic.note_sent(payload.size, raw_bytes=raw.size)
+        into = raw if task.response is Codec.NONE else task.incoming
+        self._wire.read(task.aggregator, self._hop.response, into, partial(self._on_response, task))
+        self._wire.write(task.aggregator, self._hop.push, payload, raw_bytes=raw.size)
 
-    def _start_collective(self, task: Task) -> None:
+    def _start_collective(self, task: _Task) -> None:
         on_device = self._on_device.pop(task.number, None)
         if on_device is not None:
             self._transport.reduce(on_device, self._close_task)
@@ -237,31 +223,21 @@ class Member:
             self._transport.reduce(task.gradients[0], partial(self._distribute, task), root=task.root)
         num_passes = 2 if task.root is None else 1  # the library's traffic is unknown, so count the lower bound
         moved = num_passes * task.raw[0].size * (self._collective_size - 1) // self._collective_size
-        self._traffic.note_sent(moved, raw_bytes=moved)
-        self._traffic.received_bytes += moved
+        self._wire.sent_bytes += moved
+        self._wire.raw_bytes += moved
+        self._wire.received_bytes += moved
 
-    def _encode(self, task: Task, round_: Round) -> Bytes:
-        if task.push.is_plain and task.residual is None:
-            return task.raw[self._holder]
-        if task.number in self._payloads:
-            payload, num_not_finite = self._payloads.pop(task.number)()
-            payload = task.push.seal(payload, task.outgoing)
+    def _on_response(self, task: _Task, payload: Bytes) -> None:
+        if task.response is Codec.NONE:
+            task.raw[self._holder][: payload.size] = payload  # numpy skips this if it is there already
+        elif self._target is not None and self._target.decode(task.number, task.response, payload):
+            self._close_task()
+            return
         else:
-            payload, num_not_finite = task.push.encode(task.gradients[self._holder], task.outgoing, task.residual)
-        if not task.push.is_lossy:  # the residual of an earlier codec has now been sent
-            task.residual = None
-        if num_not_finite:
-            round_.num_not_finite[task.segment] += num_not_finite
-        return payload
+            dispatch.decode(task.response, payload, task.gradients[self._holder])
+        self._distribute(task)
 
-    def _on_received(self, task: Task, size: int) -> None:
-        self._traffic.received_bytes += size
-        if task.response.is_plain:
-            self._distribute(task)
-        else:
-            self.on_response(task.number, task.incoming[:size])
-
-    def _distribute(self, task: Task) -> None:
+    def _distribute(self, task: _Task) -> None:
         """Copy the sum of a chunk to the workers of the node that need it."""
         if task.root not in (None, self._transport.rank):
             self._close_task()
@@ -296,27 +272,20 @@ class Member:
             round_.finish()
 
 
-def _make_task(plan: ExchangePlan, number: int, node: int, memory: Sequence[NodeMemory]) -> Task:
+def _make_task(plan: ExchangePlan, number: int, node: int, memory: Sequence[NodeMemory]) -> _Task:
     chunk = plan.chunks[number]
     shared = memory[chunk.segment]
-    push = push_format(plan, chunk, node)
-    response = response_format(plan, chunk)
+    response = plan.response_codec(chunk)
     gradients = [gradient[chunk.begin : chunk.end] for gradient in shared.gradients]
     residual = None if shared.residual is None else shared.residual[chunk.begin : chunk.end]
-    if residual is not None and not (push.is_lossy or residual.any()):
-        residual = None
-    target = plan.first_hop(node, number)
-    return Task(
+    return _Task(
         number=number,
         segment=chunk.segment,
-        aggregator=target,
+        aggregator=plan.first_hop(node, number),
         root=chunk.owner if plan.is_sharded else None,
-        hop=RELAY_HOP if plan.racks else AGGREGATOR_HOP,
         gradients=gradients,
         raw=[gradient.view(np.uint8) for gradient in gradients],
-        residual=residual,
-        push=push,
-        response=response,
-        outgoing=NO_BYTES if push.is_plain and residual is None else np.empty(push.num_bytes, np.uint8),
-        incoming=NO_BYTES if response.is_plain else np.empty(response.num_bytes, np.uint8),
+        encoder=Encoder(plan.push_codec(chunk, node), chunk.numel, plan.segments[chunk.segment].dtype, shared=residual),
+        response=response.codec,
+        incoming=NO_BYTES if response.codec is Codec.NONE else np.empty(response.wire_bytes(chunk.numel), np.uint8),
     )

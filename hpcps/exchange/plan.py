@@ -13,9 +13,13 @@ the chunk's *owner*. In a *sharded* plan the owner is also the aggregator, and n
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Iterator, Sequence
 
 import msgspec
+
+from hpcps.compression.encoder import fitting
+from hpcps.core.codecs import NONE, CodecSpec
 
 __all__ = ["ALIGN_ELEMS", "Chunk", "ExchangePlan", "Segment", "assign_chunks", "cut_segment"]
 
@@ -54,6 +58,11 @@ class Chunk(msgspec.Struct, frozen=True, array_like=True):
     aggregator: int = -1
     relays: tuple[int, ...] = ()
     owner: int = -1
+
+    @property
+    def numel(self) -> int:
+        """The number of its elements."""
+        return self.end - self.begin
 
     def delegate(self, ranks: Sequence[int], number: int) -> int:
         """Return the rank of a host that handles this chunk, given the chunk's number in the plan."""
@@ -101,9 +110,30 @@ class ExchangePlan(msgspec.Struct, frozen=True, kw_only=True):
         """The node of a worker."""
         return next(node for node, members in enumerate(self.nodes) if rank in members)
 
-    def aggregated_by(self, rank: int) -> list[int]:
-        """Indices of the chunks that a rank sums across nodes; empty if there is only one node."""
-        return [number for number, chunk in enumerate(self.chunks) if chunk.aggregator == rank and len(self.nodes) > 1]
+    def push_codec(self, chunk: Chunk, node: int) -> CodecSpec:
+        """The codec in which a node pushes a chunk."""
+        segment = self.segments[chunk.segment]
+        return _codec(segment.push[node], chunk.numel, segment.dtype)
+
+    def response_codec(self, chunk: Chunk) -> CodecSpec:
+        """The codec of a chunk's sum. That of a sharded plan crosses no link."""
+        segment = self.segments[chunk.segment]
+        return NONE if self.is_sharded else _codec(segment.response, chunk.numel, segment.dtype)
+
+    def parts(self, number: int, rank: int, *, as_relay: bool) -> dict[int, CodecSpec]:
+        """The codec of each part of a chunk that a rank sums, by sender in summation order; empty if it sums none."""
+        chunk = self.chunks[number]
+        if len(self.nodes) == 1 or rank not in (chunk.relays if as_relay else (chunk.aggregator,)):
+            return {}
+        if chunk.relays and not as_relay:
+            return dict.fromkeys(chunk.relays, self.response_codec(chunk))
+        nodes = self.racks[chunk.relays.index(rank)] if as_relay else range(len(self.nodes))
+        return {self.delegate(node, number): self.push_codec(chunk, node) for node in nodes}
+
+
+@functools.lru_cache(maxsize=1024)
+def _codec(text: str, numel: int, dtype: str) -> CodecSpec:
+    return fitting(CodecSpec.parse(text), numel, dtype)
 
 
 def cut_segment(numel: int, max_elems: int) -> Iterator[tuple[int, int]]:

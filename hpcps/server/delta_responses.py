@@ -18,7 +18,7 @@ import numpy as np
 
 from hpcps.comm.channel import Array
 from hpcps.compression import dispatch
-from hpcps.compression.encoder import fits
+from hpcps.compression.encoder import Encoder
 from hpcps.compression.rules import codec_of_responses
 from hpcps.core.codecs import Codec, CodecSpec
 from hpcps.protocol.messages import FULL, PushHeader
@@ -84,21 +84,17 @@ class ResponseStreams:
         one set of values, even after the shard has migrated.
         """
         stream = self._streams[key][rank]
-        codec = stream.codec
-        is_encoded = codec is not Codec.NONE and fits(
-            CodecSpec(codec=codec), numel=values.size, dtype=values.dtype.name
-        )
-        if is_encoded and stream.values is not None and version > stream.version:
-            payload = np.empty(CodecSpec(codec=codec).wire_bytes(values.size), np.uint8)
+        encoder = Encoder(CodecSpec(codec=stream.codec), values.size, values.dtype.name)  # a new buffer for each
+        if not encoder.is_plain and stream.values is not None and version > stream.version:
             with np.errstate(all="ignore"):
-                num_bytes, num_not_finite = dispatch.encode(codec, values - stream.values, payload)
+                codec, payload, num_not_finite = encoder.encode(values - stream.values)
             if not num_not_finite:
-                dispatch.decode_accumulate(stream.values, [payload[:num_bytes]], [codec], [1.0])
+                dispatch.decode_accumulate(stream.values, [payload], [codec], [1.0])
                 base = stream.version
                 stream.version = version
-                return Body(payload[:num_bytes], codec, base)
+                return Body(payload, codec, base)
         self._close(stream)
-        if not (is_encoded and is_new):
+        if encoder.is_plain or not is_new:
             return Body(values)
         if 0 < self._memory() < 2 * (self._mirrored_bytes + values.nbytes):
             if not self._has_warned:
@@ -108,7 +104,7 @@ class ResponseStreams:
         self._mirrored_bytes += values.nbytes
         stream.values = values.copy()
         stream.version = version
-        return Body(values, codec)
+        return Body(values, stream.codec)
 
     def _close(self, stream: _Stream) -> None:
         self._mirrored_bytes -= 0 if stream.values is None else stream.values.nbytes

@@ -420,4 +420,3 @@ class WorkerClient(WorkerCollectives):
             self.agreement.on_dropped(message)
         else:
             self._route = rerouted(self.route, message)
-            self.compression.reroute(self._route.shards[message.key])

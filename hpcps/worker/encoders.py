@@ -5,14 +5,12 @@ from __future__ import annotations
 import logging
 import operator
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 
 from hpcps.comm.channel import Array, Channel
-from hpcps.compression.device import DEVICE_CODECS, Device
-from hpcps.compression.encoder import Encoded, ShardEncoder, empty_payload, fits
+from hpcps.compression.encoder import DEVICE_CODECS, Device, Encoded, Encoder, empty_payload
 from hpcps.compression.rules import AUTO
 from hpcps.core.codecs import NONE, CodecSpec
 from hpcps.core.config import RunConfig
@@ -30,14 +28,6 @@ POOLED_AT_ONCE = 8
 
 _DIRECT_BYTES = 32 * 1024
 """Smaller payloads are copied to the host together, because GPU-aware MPI does a handshake per message. An estimate."""
-
-
-@dataclass(slots=True)
-class _ShardState:
-    """A shard that this worker pushes."""
-
-    shard: Shard
-    encoder: ShardEncoder
 
 
 class Compression:
@@ -62,7 +52,7 @@ class Compression:
         self._channel = channel
         self._config = config.compression
         self._events = events
-        self._states: dict[int, _ShardState] = {}
+        self._encoders: dict[int, Encoder] = {}
         self._step = 1
         self._raw_bytes = 0
         self._reported = (0,) * 6
@@ -86,17 +76,17 @@ class Compression:
             gradient: has the shard's size and dtype.
             counts: False for a gradient of weight 0: it is not sent, and the residual is kept for a later step.
         """
+        self._raw_bytes += shard.num_bytes
         if not counts:
-            self._raw_bytes += shard.num_bytes
             return empty_payload(gradient)
-        state = self._state_of(shard)
-        encoded = state.encoder.encode(gradient)
-        self._record_encoded(state, encoded)
+        encoded = self._encoder_of(shard).encode(gradient)
+        if encoded.num_not_finite:
+            self.report_not_finite(shard.key, encoded.num_not_finite, step=self._step)
         return encoded
 
     def encode_exactly(self, shard: Shard, values: Array) -> Encoded:
         """Like `encode`, but uncompressed and with the whole residual."""
-        encoder = self._state_of(shard).encoder
+        encoder = self._encoder_of(shard)
         spec = encoder.spec
         encoder.use(NONE)
         encoded = encoder.encode(values)
@@ -106,32 +96,26 @@ class Compression:
 
     def fits_device(self, shard: Shard) -> bool:
         """Return whether the device encodes the shard in this step, so that the host does not need its gradient."""
-        return self.device is not None and self._state_of(shard).encoder.spec.codec in DEVICE_CODECS
+        return self.device is not None and self._encoder_of(shard).spec.codec in DEVICE_CODECS
 
-    def encode_on_device(self, gradients: Mapping[int, Any]) -> dict[int, Encoded]:
-        """Like `encode`, for device arrays by shard key. `fits_device` must be True for each shard."""
+    def encode_on_device(self, shards: Sequence[Shard], gradients: Mapping[int, Any]) -> dict[int, Encoded]:
+        """Like `encode`, for those of the shards that have a device array under their key. Waits once for all."""
         if self.device is None or not gradients:
             return {}
-        states = {key: self._states[key] for key in gradients}
-        payloads = self.device.encode(
-            {
-                key: state.encoder.begin(gradients[key], self.device)._replace(keep_on_device=self._sends_direct(state))
-                for key, state in states.items()
-            }
-        )
-        encoded = {key: Encoded(states[key].encoder.spec.codec, *each) for key, each in payloads.items()}
-        for key, state in states.items():
-            self._record_encoded(state, encoded[key])
-        return encoded
+        shards = [shard for shard in shards if shard.key in gradients]
+        for shard in shards:
+            encoder = self._encoder_of(shard)
+            stays = shard.server in self._direct_servers and encoder.num_bytes >= _DIRECT_BYTES
+            encoder.begin(gradients[shard.key], self.device, stays=stays)
+        self.device.wait()
+        return {shard.key: self.encode(shard, gradients[shard.key]) for shard in shards}
 
-    def _sends_direct(self, state: _ShardState) -> bool:
-        num_bytes = state.encoder.spec.wire_bytes(state.shard.numel)
-        return state.shard.server in self._direct_servers and num_bytes >= _DIRECT_BYTES
-
-    def _record_encoded(self, state: _ShardState, encoded: Encoded) -> None:
-        self._raw_bytes += state.shard.num_bytes
-        if encoded.num_not_finite:
-            self._report_not_finite(state.shard, encoded.num_not_finite)
+    def report_not_finite(self, key: int, count: int, *, step: int) -> None:
+        """Record that a codec has found non-finite elements in a shard, or in a segment of the group's sum."""
+        self._events.write(NotFiniteEvent(step=step, key=key, num_elems=count))
+        if not self._warned_not_finite:
+            self._warned_not_finite = True
+            logger.warning("%d gradient elements are not finite; they are sent but not added to residuals", count)
 
     def end_step(self) -> None:
         """Count a step."""
@@ -143,7 +127,7 @@ class Compression:
         A push counts when it is queued, and a response when it arrives, which may be during the next step.
         """
         counters = self._channel.counters
-        traffic = self._channel.exchange.traffic
+        traffic = self._channel.exchange.wire
         with_servers = counters.pushed_bytes, counters.response_bytes, self._raw_bytes
         total = *with_servers, traffic.sent_bytes, traffic.received_bytes, traffic.raw_bytes
         push, pull, raw, sent, received, summed = map(operator.sub, total, self._reported)
@@ -151,11 +135,6 @@ class Compression:
         if self.counts_sums:
             return {"push_bytes": push + sent, "pull_bytes": pull + received, "raw_bytes": raw + summed}
         return {"push_bytes": push, "pull_bytes": pull, "raw_bytes": raw}
-
-    def reroute(self, shard: Shard) -> None:
-        """Follow a shard to another server, and keep its residual."""
-        if (state := self._states.get(shard.key)) is not None:
-            state.shard = shard
 
     # --- regrouping --------------------------------------------------------------------------------
 
@@ -165,22 +144,14 @@ class Compression:
 
     def take_residual(self, shard: Shard) -> Array:
         """Remove and return the group's residual of a shard, scaled by the group's fraction of the batch."""
-        state = self._states.get(shard.key)
-        residual = state.encoder.take_residual() if state is not None else None
-        if residual is None:
-            return np.zeros(shard.numel, shard.dtype)
-        residual *= residual.dtype.type(self.batch_frac)
-        return residual
+        residual = self.peek_residual(shard)
+        self._encoders.pop(shard.key, None)
+        return np.zeros(shard.numel, shard.dtype) if residual is None else residual
 
     def peek_residual(self, shard: Shard) -> Array | None:
         """Like `take_residual`, but keep the residual, and return None if there is none."""
-        state = self._states.get(shard.key)
-        residual = state.encoder.take_residual() if state is not None else None
-        if state is None or residual is None:
-            return None
-        state.encoder.put_residual(residual)
-        scaled: Array = residual * residual.dtype.type(self.batch_frac)
-        return scaled
+        residual = self._encoder_of(shard).residual()
+        return None if residual is None else residual * residual.dtype.type(self.batch_frac)
 
     def pool_residuals(
         self, shards: Sequence[Shard], client: WorkerCollectives, *, owns: Callable[[int], bool]
@@ -202,35 +173,15 @@ class Compression:
 
     def set_residual(self, shard: Shard, residual: Array) -> None:
         """Replace the residual of a shard, taking ownership of the array."""
-        state = self._state_of(shard)
-        state.encoder.put_residual(residual)
+        self._encoder_of(shard).set_residual(residual)
 
-    # --- internals ---------------------------------------------------------------------------------
-
-    def _state_of(self, shard: Shard) -> _ShardState:
-        """Return a shard's state, with the codec of this step."""
-        state = self._states.get(shard.key) or self._open(shard)
-        spec = self.auto_codecs.get((shard.server, shard.dtype), NONE)
-        if shard.codec == AUTO and spec != state.encoder.spec:
-            state.encoder.use(spec)
-        return state
-
-    def _open(self, shard: Shard) -> _ShardState:
-        encoder = ShardEncoder(shard.numel, shard.dtype, feedback=self._config.error_feedback)
-        spec = NONE if shard.codec == AUTO else CodecSpec.parse(shard.codec)
-        encoder.use(spec)
-        if not fits(spec, numel=shard.numel, dtype=shard.dtype):
-            logger.info("shard %d is sent uncompressed: %s would be larger than %d B", shard.key, spec, shard.num_bytes)
-        state = _ShardState(shard, encoder)
-        self._states[shard.key] = state
-        return state
-
-    def _report_not_finite(self, shard: Shard, count: int) -> None:
-        self._events.write(NotFiniteEvent(step=self._step, key=shard.key, num_elems=count))
-        if not self._warned_not_finite:
-            self._warned_not_finite = True
-            logger.warning(
-                "the gradient of shard %d has %d elements that are not finite; they never enter the residual",
-                shard.key,
-                count,
-            )
+    def _encoder_of(self, shard: Shard) -> Encoder:
+        """Return a shard's encoder, with the codec of this step."""
+        encoder = self._encoders.get(shard.key)
+        if encoder is None:
+            spec = NONE if shard.codec == AUTO else CodecSpec.parse(shard.codec)
+            encoder = Encoder(spec, shard.numel, shard.dtype, feedback=self._config.error_feedback)
+            self._encoders[shard.key] = encoder
+        if shard.codec == AUTO and (spec := self.auto_codecs.get((shard.server, shard.dtype), NONE)) != encoder.spec:
+            encoder.use(spec)
+        return encoder

@@ -6,7 +6,6 @@ The gradient's memory outlives a regrouping; plans and residuals do not.
 
 from __future__ import annotations
 
-import logging
 import mmap
 import time
 from collections.abc import Callable, Sequence
@@ -16,11 +15,10 @@ from functools import partial
 import msgspec
 import numpy as np
 
+from hpcps.compression.encoder import Encoder
 from hpcps.compression.rules import AUTO
 from hpcps.core.codecs import CodecSpec
-from hpcps.core.events import NotFiniteEvent
-from hpcps.exchange.devices import ResponseTarget
-from hpcps.exchange.member import Batch, NodeMemory, Round
+from hpcps.exchange.member import Batch, NodeMemory, ResponseTarget, Round
 from hpcps.exchange.plan import ExchangePlan
 from hpcps.exchange.planner import find_topology
 from hpcps.policy.remeasure import RoundTimes
@@ -30,8 +28,6 @@ from hpcps.worker.exchange_control import ExchangeControl, SegmentRule
 from hpcps.worker.paths import ExchangeUse, choose_reduction
 
 __all__ = ["Batch", "ExchangePlan", "GroupExchange"]
-
-logger = logging.getLogger(__name__)
 
 _NOWHERE = Place(0, 0, 0)
 
@@ -60,6 +56,7 @@ class GroupExchange:
         is_separate: each member acts as a separate host although all share one, so that a lossy codec, an emulated
             link or one-sided pushes take effect.
         plan: the current plan; None before the group's first gradient.
+        encoders: by number, those of the chunks of that plan whose delegate this worker is.
         reduction: the group's value of ``comm.reduce``, once `choose_reduction` has run.
     """
 
@@ -75,7 +72,7 @@ class GroupExchange:
         self.handle: RequestHandle | None = None
         """The handle of the current round."""
         self._num_rounds = 0
-        self._warned_not_finite = False
+        self.encoders: dict[int, Encoder] = {}
         self.join_group()
 
     def join_group(self) -> None:
@@ -97,10 +94,16 @@ class GroupExchange:
         self._control = ExchangeControl(client, memory_of, use=self.use) if client.rank == self._members[0] else None
         self.plan: ExchangePlan | None = None
         self._last: Round | None = None
+        self.forget_encoders()
         for each in self._segments:
             each.memory = None
             if each.residual is not None:
                 each.residual.fill(0)
+
+    def forget_encoders(self) -> None:
+        """Release the residuals on this worker's device. The next gradient needs a new plan."""
+        while self.encoders:
+            self.encoders.popitem()[1].set_residual(None)
 
     @property
     def is_current(self) -> bool:
@@ -174,7 +177,8 @@ class GroupExchange:
         self._num_rounds += 1
         if ended is None:
             return False
-        self._note_not_finite(ended)
+        for segment, count in ended.num_not_finite.items():
+            self._client.compression.report_not_finite(segment, count, step=self._num_rounds)
         wants_plan, transfers_s, waits_s = facts.T.tolist()
         if self._control is not None and before is not None and len(self._nodes) > 1:
             times = RoundTimes(transfer_s=min(transfers_s), wait_s=min(waits_s), step_s=ended.ended_s - before.ended_s)
@@ -193,14 +197,17 @@ class GroupExchange:
 
     # --- residuals -------------------------------------------------------------------------------------
 
-    def residual(self, segment: int) -> Array | None:
-        """Return the node's residual of a segment, writable by all its workers; None without a residual or a plan."""
-        memory = self._segments[segment].memory
-        return None if memory is None else memory.residual
-
     def own_residual(self, segment: int) -> Array | None:
-        """Return the node's residual of a segment if this worker holds it."""
-        return self.residual(segment) if self._client.rank == self._node[0] else None
+        """Copy this worker's part of a segment's residual: the node's if it is its first, and that on its device."""
+        memory = self._segments[segment].memory
+        if memory is None or memory.residual is None or self.plan is None:
+            return None
+        own = memory.residual.copy() if self._client.rank == self._node[0] else np.zeros_like(memory.residual)
+        for number, encoder in self.encoders.items():
+            chunk = self.plan.chunks[number]
+            if chunk.segment == segment and (on_device := encoder.device_residual()) is not None:
+                own[chunk.begin : chunk.end] = on_device
+        return own if own.any() else None
 
     def response_residual(self, segment: int) -> Array | None:
         """Return the aggregators' residual of a segment; None if it is zero or this is not the first member."""
@@ -211,23 +218,17 @@ class GroupExchange:
         self._attach()
         for turn in range(max(map(len, self._nodes))):
             for segment, values in own.items() if self._node.index(self._client.rank) == turn else ():
-                if (residual := self.residual(segment)) is not None:
-                    residual += values
+                if (memory := self._segments[segment].memory) and memory.residual is not None:
+                    memory.residual[:] += values
             self._client.gather_group([0.0], "the other workers to restore their residuals")
         if self._control is not None:
             self._control.keep_response_residuals(response)
 
     def drop_residuals(self) -> None:
         """Zero this delegate's residuals and, on the first member, those of responses. No round may be in flight."""
-        plan = self.plan
-        if plan is None or len(plan.nodes) == 1 or not self.is_current:
-            return
-        node = plan.node_of(self._client.rank)
-        for number, chunk in enumerate(plan.chunks):
-            residual = self.residual(chunk.segment)
-            if residual is not None and plan.delegate(node, number) == self._client.rank:
-                residual[chunk.begin : chunk.end] = 0
-        if self._control is not None:
+        for encoder in self.encoders.values():
+            encoder.clear()
+        if self._control is not None and self.is_current:
             self._control.drop_response_residuals()
 
     # --- internals -------------------------------------------------------------------------------------
@@ -244,7 +245,12 @@ class GroupExchange:
         return shared.view(rule.dtype), place
 
     def _attach(self) -> None:
-        """Map the new segments of the other workers on this node. Collective over the group."""
+        """Map the new segments of the other workers on this node. Collective over the group.
+
+        Residuals on a device return to the node's memory, since the next plan may give their chunks another delegate.
+        """
+        while self.encoders:
+            self.encoders.popitem()[1].residual()
         new = [each for each in self._segments if each.memory is None]
         holds_residuals = self._client.rank == self._node[0] and len(self._nodes) > 1
         holds_residuals &= self._client.config.compression.error_feedback
@@ -277,19 +283,12 @@ class GroupExchange:
         handle = RequestHandle()
 
         def configure() -> None:
-            self._member.configure(plan, memory)
+            self.encoders = self._member.configure(plan, memory)
             self._channel.finish(handle)
 
         self._transport.call(configure)
         self._client.control.wait("the progress thread to install the plan", handles=(handle,))
         self._client.gather_group([0.0], "the other workers to install the plan")
-
-    def _note_not_finite(self, ended: Round) -> None:
-        for segment, count in ended.num_not_finite.items():
-            self._client.events.write(NotFiniteEvent(step=self._num_rounds, key=segment, num_elems=count))
-            if not self._warned_not_finite:
-                self._warned_not_finite = True
-                logger.warning("%d gradient elements are not finite; they are sent but not added to residuals", count)
 
 
 def _own_memory(rank: int) -> int:

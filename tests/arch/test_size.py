@@ -21,7 +21,7 @@ BUDGETS = {
     "ddp": 4400,
     "demo": 150,
     "embedding": 3000,
-    "exchange": 970,
+    "exchange": 828,
     "files": 110,
     "forecast": 550,
     "integrations": 170,
@@ -32,9 +32,9 @@ BUDGETS = {
     "runtime": 2050,
     "server": 1440,
     "telemetry": 2080,
-    "torch": 12140,
+    "torch": 11945,
     "transport": 1920,
-    "worker": 4190,
+    "worker": 4155,
 }
 """By folder of hpcps/; "." stands for the files at its top."""
 SLACK = 150

@@ -15,7 +15,7 @@ from kernels import on_host
 from test_training import CHANGES, KIND, ROUNDING, both, crossed
 
 from hpcps.comm.channel import Channel, RequestHandle
-from hpcps.compression.device import Task
+from hpcps.compression.encoder import plain
 from hpcps.core.codecs import CodecSpec
 from hpcps.core.config import CommConfig, CompressionConfig, RunConfig
 from hpcps.errors import ConfigError, NotBuiltError
@@ -110,60 +110,30 @@ def test_only_headers_are_copied_when_payloads_are_sent_from_the_device(comm: di
     assert num_waits <= 2
 
 
-class Hasty:
-    """A stream with a method that does nothing."""
-
-    def __init__(self, stream: torch.Stream, missing: str) -> None:
-        self._stream, self._missing = stream, missing
-
-    def __getattr__(self, name: str) -> Any:
-        return (lambda *_: None) if name == self._missing else getattr(self._stream, name)
-
-
-class OneSlot(dict[int, torch.Tensor]):
-    """Gives all shards the same memory."""
-
-    def get(self, key: int, default: Any = None) -> Any:
-        return super().get(0, default)
-
-    def __getitem__(self, key: int) -> torch.Tensor:
-        return super().__getitem__(0)
-
-    def __setitem__(self, key: int, slot: torch.Tensor) -> None:
-        super().__setitem__(0, slot)
-
-
 @pytest.mark.usefixtures("late")
-@pytest.mark.parametrize(
-    ("fault", "stays"),
-    [("one slot", False), *itertools.product(["", "wait_stream", "synchronize"], [False, True])],
-)
-def test_an_injected_fault_is_detected(monkeypatch: pytest.MonkeyPatch, fault: str, stays: bool) -> None:
+@pytest.mark.parametrize(("waits", "stays"), list(itertools.product([False, True], repeat=2)))
+def test_a_missing_wait_is_detected(waits: bool, stays: bool) -> None:
     """The tests above can fail."""
     place = torch.device("standin", 1)
-    encoder = DeviceEncoder(place, encoding.find_module(1, lambda: 0))
-    stream = encoder._stream
-    monkeypatch.setattr(encoder._module, "stream", lambda _: stream)
-    encoder._stream = Hasty(stream, fault)
-    if fault == "one slot":
-        encoder._slots = OneSlot()
-    gradients = {key: torch.randn(50_000) for key in range(2)}
-    made = encoder.encode(
-        {key: Task(FP16, TensorArray(each.to(place)), None, stays) for key, each in gradients.items()}
-    )
-    payloads = {key: on_host(payload).copy() if stays else payload for key, (payload, _) in made.items()}
+    encoder = DeviceEncoder(place)
+    gradients = [torch.randn(50_000) for _ in range(2)]
+    on_device = [TensorArray(each.to(place)) for each in gradients]
+    reads = [encoder.encode(FP16, each, None, stays=stays) for each in on_device]
+    if waits:
+        encoder.wait()
+    payloads = [on_host(read().payload) if stays else read().payload for read in reads]
     is_right = all(
-        np.array_equal(payloads[key].view(np.float16), each.numpy().astype(np.float16))
-        for key, each in gradients.items()
+        np.array_equal(payload.view(np.float16), each.numpy().astype(np.float16))
+        for payload, each in zip(payloads, gradients, strict=True)
     )
-    assert is_right == (fault == "")
+    assert is_right == waits
     torch.accelerator.synchronize(place)
 
 
 @mock_device
 def test_another_thread_or_process_enters_the_device() -> None:
     given, place = np.arange(256).astype(np.uint8), torch.device("standin", 1)
-    enter = pickle.loads(pickle.dumps(DeviceEncoder(place, encoding.find_module(1, lambda: 0)).enter))
+    enter = pickle.loads(pickle.dumps(DeviceEncoder(place).enter))
     with ThreadPoolExecutor(1) as thread:
         copied = thread.submit(enter, given).result()
         assert thread.submit(torch.accelerator.current_device_index).result() == 1
@@ -172,17 +142,17 @@ def test_another_thread_or_process_enters_the_device() -> None:
 
 
 @mock_device
-def test_a_payload_on_the_device_outlives_the_next_one() -> None:
+@pytest.mark.parametrize("stays", [False, True])
+def test_a_payload_outlives_the_next_one(stays: bool) -> None:
     """The last push may still read it."""
     place = torch.device("standin", 1)
-    encoder = DeviceEncoder(place, encoding.find_module(1, lambda: 0))
-    payloads = [
-        encoder.encode({0: Task(FP16, TensorArray(torch.full((50_000,), value).to(place)), None, keep_on_device=True)})[
-            0
-        ][0]
-        for value in (1.0, 2.0, 3.0)
-    ]
-    assert [np.unique(on_host(each).view(np.float16)).tolist() for each in payloads] == [[1.0], [2.0], [3.0]]
+    encoder, payloads = DeviceEncoder(place), []
+    for value in (1.0, 2.0, 3.0):
+        read = encoder.encode(FP16, TensorArray(torch.full((50_000,), value).to(place)), None, stays=stays)
+        encoder.wait()
+        payloads.append(read().payload)
+    found = [on_host(each) if stays else each for each in payloads]
+    assert [np.unique(each.view(np.float16)).tolist() for each in found] == [[1.0], [2.0], [3.0]]
 
 
 @mock_device
@@ -205,6 +175,6 @@ def test_the_host_encodes_where_there_are_no_kernels(monkeypatch: pytest.MonkeyP
 
 
 def test_the_host_encodes_where_kernels_are_wrong(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(DeviceEncoder, "encode", lambda self, tasks: {key: (np.zeros(3, np.uint8), 0) for key in tasks})
+    monkeypatch.setattr(DeviceEncoder, "encode", lambda *_, **__: lambda: plain(np.zeros(3)))
     with pytest.raises(ConfigError, match="payloads differ from the host's"):
         encoding.choose_encoder(torch.device(KIND, 0), where="device")

@@ -12,7 +12,7 @@ from test_training import CHANGES, KIND, ROUNDING, SMALL, both, train
 from hpcps.compression import dispatch
 from hpcps.core.codecs import Codec
 from hpcps.core.config import CompressionConfig, RunConfig
-from hpcps.torch.device.responses import DeviceDecoder
+from hpcps.torch.device.encoder import DeviceEncoder
 from hpcps.torch.server.on_device import rules_on
 
 
@@ -46,10 +46,10 @@ def test_a_server_on_a_device() -> None:
 
 def test_an_aggregator_on_a_device_sums_mixed_parts() -> None:
     x, out = np.linspace(-1, 1, 999, dtype=np.float32), np.empty(999, np.uint8)
-    decoder, expected = DeviceDecoder(torch.device(KIND, 0)), np.empty_like(x)
-    total = decoder.memory.empty(x.size, np.float32)
+    decoder, expected = DeviceEncoder(torch.device(KIND, 0)), np.empty_like(x)
+    total = decoder.empty(x.size, np.float32)
     with registered() as codec:
         parts, codecs = [out[: dispatch.encode(codec, x, out)[0]], x.view(np.uint8)], [codec, Codec.NONE]
-        decoder.assign_sum(total, parts, codecs)
+        decoder.decode_accumulate(total, parts, codecs, [1.0, 1.0], assign=True)
         dispatch.decode_accumulate(expected, parts, codecs, [1.0, 1.0], assign=True)
     assert np.array_equal(total.get(), expected)

@@ -6,7 +6,6 @@ import itertools
 import threading
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import collectives
@@ -16,16 +15,12 @@ from ranks import run_ranks
 from test_training import CHANGES, KIND, SMALL, counts, crossed, train
 
 import hpcps.torch as ht
-from hpcps.core.codecs import Codec, CodecSpec
 from hpcps.core.config import CheckpointConfig, CompressionConfig, RunConfig
 from hpcps.errors import ConfigError, NotBuiltError
 from hpcps.exchange import aggregator
-from hpcps.exchange.devices import ResponseShape
 from hpcps.policy.remeasure import RemeasureLinks
-from hpcps.torch.device import responses as device_responses
 from hpcps.torch.device.devices import accelerator
-from hpcps.torch.device.encoder import DeviceEncoder, DeviceMemory
-from hpcps.torch.device.responses import choose_response_encoder
+from hpcps.torch.device.encoder import DeviceEncoder, choose_encoder
 from hpcps.torch.reduce.chunk_transfers import ChunkTransfers
 from hpcps.torch.server.on_device import responses_on
 
@@ -33,7 +28,6 @@ mock_device = pytest.mark.usefixtures("mock_device")
 
 SPARE = f"{KIND}:{min(1, accelerator().device_count() - 1)}"
 TWO_NODES = {1: 1, 2: 1, 3: 3}
-SHAPE = ResponseShape(1000, [Codec.INT8] * 2, CodecSpec.parse("int8"))
 
 
 def config_of(codec: str, **settings: Any) -> RunConfig:
@@ -103,7 +97,7 @@ def test_residuals_on_devices_are_in_a_checkpoint(tmp_path: Path) -> None:
 @mock_device
 @pytest.mark.parametrize(("codec", "frac"), [("none", 1.0), ("int8", 0.252)])
 def test_only_payloads_are_copied_and_no_parameters(codec: str, frac: float, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("hpcps.torch.reduce.chunk_reducer.choose_response_encoder", lambda *_, **__: None)
+    monkeypatch.setattr(DeviceEncoder, "should_sum", lambda *_, **__: False)
     num_elems, (bytes_in, bytes_out, num_waits) = crossed(
         config_of(codec, comm=RunConfig().comm), width=100, num_workers=2
     )
@@ -176,32 +170,29 @@ def test_a_server_needs_no_device_without_compressed_responses() -> None:
 
 
 @mock_device
-@pytest.mark.parametrize(("host_s", "device_s"), [(1, 2), (2, 1)])
-def test_auto_takes_the_faster_of_host_and_device(monkeypatch: pytest.MonkeyPatch, host_s: int, device_s: int) -> None:
-    clock = itertools.accumulate(itertools.cycle([0, host_s, device_s]))
-    monkeypatch.setattr(device_responses, "time", SimpleNamespace(perf_counter=clock.__next__))
-    encoder = choose_response_encoder(torch.device(KIND, 0), where="auto")
-    assert encoder.accepts([SHAPE]) == (device_s < host_s)
-    assert not encoder.accepts([SHAPE] * 200_000), "their residuals would take most of the device's memory"
+def test_auto_sums_large_chunks_whose_residuals_fit() -> None:
+    encoder = choose_encoder(torch.device(KIND, 0), where="auto")
+    assert encoder.should_sum(residual_bytes=1 << 20, chunk_bytes=1 << 23)
+    assert not encoder.should_sum(residual_bytes=1 << 20, chunk_bytes=1 << 19)
+    assert not encoder.should_sum(residual_bytes=800_000_000, chunk_bytes=1 << 23), "most of the device's memory"
 
 
-def test_auto_refuses_a_device_with_other_payloads(
+def test_auto_refuses_a_device_with_other_sums(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    clock = itertools.accumulate(itertools.cycle([0, 2, 1]))
-    monkeypatch.setattr(device_responses, "time", SimpleNamespace(perf_counter=clock.__next__))
-    monkeypatch.setattr(device_responses.DeviceDecoder, "assign_sum", lambda _, total, *__: total.fill(0))
-    assert not choose_response_encoder(torch.device(KIND, 0), where="auto").accepts([SHAPE])
-    assert f"payloads of {KIND}:0 differ" in caplog.text
+    monkeypatch.setattr(DeviceEncoder, "decode_accumulate", lambda _, total, *__: total.fill(0))
+    with caplog.at_level("INFO"):
+        assert choose_encoder(torch.device(KIND, 0), where="auto") is None
+    assert "payloads differ from the host's" in caplog.text
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("codec", ["int8", "topk:0.1"])
 def test_the_host_takes_over_while_the_device_is_full(codec: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Every seventh allocation for a response fails, so each place is hit; no bit changes."""
-    numbers, empty, is_in_response = itertools.count(1), DeviceMemory.empty, threading.local()
+    numbers, empty, is_in_response = itertools.count(1), DeviceEncoder.empty, threading.local()
 
-    def sometimes(self: DeviceMemory, shape: int, dtype: Any) -> Any:
+    def sometimes(self: DeviceEncoder, shape: int, dtype: Any) -> Any:
         if getattr(is_in_response, "now", False) and next(numbers) % 7 == 0:
             raise torch.OutOfMemoryError("full")
         return empty(self, shape, dtype)
@@ -213,8 +204,8 @@ def test_the_host_takes_over_while_the_device_is_full(codec: str, monkeypatch: p
         finally:
             is_in_response.now = False
 
-    monkeypatch.setattr(DeviceMemory, "empty", sometimes)
-    monkeypatch.setattr(aggregator, "_start_on", partial(traced, aggregator._start_on))
+    monkeypatch.setattr(DeviceEncoder, "empty", sometimes)
+    monkeypatch.setattr(aggregator, "_begin_on", partial(traced, aggregator._begin_on))
     decode = ChunkTransfers.decode
     monkeypatch.setattr(ChunkTransfers, "decode", lambda *arguments: traced(decode, *arguments))
     torch.testing.assert_close(run(KIND, config_of(codec)), on_host(config_of(codec)), rtol=0, atol=0)
@@ -223,16 +214,17 @@ def test_the_host_takes_over_while_the_device_is_full(codec: str, monkeypatch: p
 
 @pytest.mark.slow
 def test_a_push_that_the_full_device_cannot_encode_is_encoded_by_the_host(monkeypatch: pytest.MonkeyPatch) -> None:
-    numbers, start = itertools.count(), DeviceEncoder.start
+    """The residual follows, so no bit changes."""
+    numbers, encode = itertools.count(), DeviceEncoder.encode
 
-    def sometimes(self: DeviceEncoder, tasks: Any) -> Any:
-        if min(tasks) >= 0 and next(numbers) % 3 == 0:
+    def sometimes(self: DeviceEncoder, *arguments: Any, **options: Any) -> Any:
+        if next(numbers) % 3 == 0:
             raise torch.OutOfMemoryError("full")
-        return start(self, tasks)
+        return encode(self, *arguments, **options)
 
-    monkeypatch.setattr(DeviceEncoder, "start", sometimes)
-    compression = CompressionConfig(rules=("*=int8",), where="device", error_feedback=False)
-    config = config_of("int8", compression=compression)
+    monkeypatch.setattr("hpcps.torch.device.encoder._check", lambda _: None)
+    monkeypatch.setattr(DeviceEncoder, "encode", sometimes)
+    config = config_of("int8")
     torch.testing.assert_close(run(KIND, config), on_host(config), rtol=0, atol=0)
 
 
@@ -247,9 +239,9 @@ def test_a_device_without_kernels(monkeypatch: pytest.MonkeyPatch, place: str) -
         raise NotBuiltError("no kernels")
 
     monkeypatch.setattr(place, refuse)
-    assert choose_response_encoder(torch.device(KIND, 0), where="auto") is None
+    assert choose_encoder(torch.device(KIND, 0), where="auto") is None
     with pytest.raises(ConfigError, match="no kernels; or set compression.where auto"):
-        choose_response_encoder(torch.device(KIND, 0), where="device")
+        choose_encoder(torch.device(KIND, 0), where="device")
 
 
 @pytest.mark.slow
@@ -269,10 +261,10 @@ def test_a_missing_wait_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.slow
 @pytest.mark.usefixtures("late")
 @pytest.mark.parametrize(
-    "missing", ["", "torch.device.responses.is_event_done", "torch.reduce.chunk_transfers.ChunkTransfers.publish_sums"]
+    "missing", ["", "torch.device.encoder.record_event", "torch.reduce.chunk_transfers.ChunkTransfers.publish_sums"]
 )
 def test_a_missing_wait_of_the_second_hop_is_detected(monkeypatch: pytest.MonkeyPatch, missing: str) -> None:
     expected = run("cpu", config_of("int8"))
     if missing:
-        monkeypatch.setattr(f"hpcps.{missing}", lambda *_: True)
+        monkeypatch.setattr(f"hpcps.{missing}", lambda *_: lambda: True)
     assert all(map(torch.equal, run(KIND, config_of("int8"))[0], expected[0])) == (not missing)

@@ -19,7 +19,6 @@ from hpcps.compression.rules import LARGE_GRADIENT
 from hpcps.errors import DataError
 from hpcps.torch.device.arrays import read_together
 from hpcps.torch.device.encoder import choose_encoder, enter, is_encoded
-from hpcps.torch.device.responses import DeviceResponses, choose_response_encoder
 from hpcps.torch.device.stage import GradientBuffer
 from hpcps.torch.model.flat import describe_tensor, shaped
 from hpcps.torch.reduce.chunk_transfers import ChunkTransfers
@@ -83,7 +82,6 @@ class ChunkReducer(Reducer):
         self._segments: list[_Segment] = []
         self._transfers: ChunkTransfers | None = None
         self._nccl: NcclGroup | None = None
-        self._responses: DeviceResponses | None = None
         self._has_plan = False
         self._is_scaled = False
         self._arrivals: Sequence[int] = ()
@@ -176,8 +174,7 @@ class ChunkReducer(Reducer):
         """A later gradient starts anew, as in a new group."""
         self._has_plan = False
         self._close_nccl()
-        if self._transfers is not None:
-            self._transfers.forget_plan()
+        self._exchange.forget_encoders()
 
     # --- residuals -------------------------------------------------------------------------------------
 
@@ -188,14 +185,8 @@ class ChunkReducer(Reducer):
         push: dict[int, Array] = {}
         response: dict[int, Array] = {}
         for number, segment in enumerate(self._segments[: self._num_planned]):
-            shared = self._exchange.residual(number)
-            own = self._exchange.own_residual(number)
-            if shared is not None:
-                flat = np.zeros_like(shared) if own is None else own.copy()
-                if self._transfers is not None:
-                    self._transfers.add_residuals_to(number, flat)
-                push |= segment.split(flat if flat.any() else None)
-                response |= segment.split(self._exchange.response_residual(number))
+            push |= segment.split(self._exchange.own_residual(number))
+            response |= segment.split(self._exchange.response_residual(number))
         return Residuals(push, response)
 
     def restore_residuals(self, residuals: Residuals) -> None:
@@ -206,8 +197,6 @@ class ChunkReducer(Reducer):
         """Discard this worker's residuals."""
         self._restored = None
         self._exchange.drop_residuals()
-        if self._transfers is not None:
-            self._transfers.drop_residuals()
 
     def _join(self, parts: Mapping[int, Array]) -> dict[int, Array]:
         """Convert per-parameter arrays to per-segment arrays."""
@@ -276,11 +265,8 @@ class ChunkReducer(Reducer):
         client = self._client
         may_encode = len(self._exchange.nodes) > 1 or client.spans_hosts(client.roles.workers)
         if transfers.encoder is None and is_encoded(rule.codec) and may_encode:
-            where = client.config.compression.where
-            transfers.encoder = choose_encoder(transfers.device, where=where)
-            if transfers.encoder is not None:
-                self._responses = choose_response_encoder(transfers.device, where=where)
-            client.channel.exchange.use_device(self._responses)
+            transfers.encoder = choose_encoder(transfers.device, where=client.config.compression.where)
+            client.channel.exchange.use_device(transfers.encoder)
 
     def _is_large(self) -> bool:
         """Whether a gradient under the fp16 codec looks loss-scaled. A non-finite gradient does."""
@@ -318,9 +304,6 @@ class ChunkReducer(Reducer):
         """Make a plan for all segments, in the gradient order of the last backward. Collective over the group."""
         exchange = self._exchange
         transfers = self._transfers
-        for number in range(self._num_planned) if transfers is not None else ():
-            if transfers is not None and (residual := exchange.residual(number)) is not None:
-                transfers.move_residuals_to(number, residual)
         if self._restored is not None:
             exchange.add_residuals(self._join(self._restored.push), self._join(self._restored.response))
             self._restored = None
@@ -339,7 +322,7 @@ class ChunkReducer(Reducer):
         if transfers is not None:
             is_by_mpi = plan.is_collective and not plan.is_sharded
             transfers.is_read_by_mpi = is_by_mpi and self._mpi_sums_on(transfers.device)
-            starts = transfers.adopt(plan, exchange.residual, is_node_sum=self._nccl is not None)
+            starts = transfers.adopt(plan, exchange.encoders, is_node_sum=self._nccl is not None)
         firsts = [len(plan.chunks)] * len(self.params)
         for start, chunk in zip(starts, plan.chunks, strict=True):
             for index in self._segments[chunk.segment].overlapping(chunk.begin, chunk.end):

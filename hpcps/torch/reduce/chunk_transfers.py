@@ -12,22 +12,20 @@ sharded sum stays on the host, from where it is pushed.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
 
-from hpcps.compression.device import DEVICE_CODECS, Task
+from hpcps.compression.encoder import DEVICE_CODECS, Encoder
+from hpcps.core.codecs import Codec
 from hpcps.core.units import MiB
-from hpcps.exchange.member import Payloads
-from hpcps.exchange.payload import push_format, response_format
 from hpcps.torch.device.arrays import TensorArray, as_array
 from hpcps.torch.device.devices import accelerator, record_event
 from hpcps.torch.device.encoder import DeviceEncoder
-from hpcps.torch.device.responses import DeviceDecoder
 from hpcps.torch.device.stage import GradientBuffer
 from hpcps.torch.reduce.nccl import NcclGroup
-from hpcps.worker.client import Array, Bytes
+from hpcps.worker.client import Bytes
 from hpcps.worker.exchange import Batch, ExchangePlan
 
 __all__ = ["ChunkTransfers"]
@@ -52,91 +50,29 @@ class ChunkTransfers:
         self.buffers: dict[int, GradientBuffer] = {}
         self.encoder: DeviceEncoder | None = None
         self.has_node_sum = self.is_read_by_mpi = False
-        self._decoder: DeviceDecoder | None = None
         self._rank = rank
         self._module = accelerator(device)
         self._send_stream = self._module.Stream(device=device)
         self._response_stream = self._module.Stream(device=device, priority=-1)
-        self._plan: ExchangePlan | None = None
-        self._spans: list[range] = []
-        self._copied: set[int] = set()
-        """Chunks that are copied to the host unencoded."""
-        self._tasks: dict[int, Task] = {}
-        """The task of each chunk that is encoded on the device."""
-        self._decoded: dict[int, int] = {}
-        """The codec of each chunk whose response is decoded on the device."""
 
-    def adopt(self, plan: ExchangePlan, residual_of: Callable[[int], Array | None], *, is_node_sum: bool) -> list[int]:
-        """Switch to a plan, and take over the residuals of the chunks that are encoded on the device.
-
-        Returns: for each chunk, the first chunk of its span.
-        """
+    def adopt(self, plan: ExchangePlan, encoders: Mapping[int, Encoder], *, is_node_sum: bool) -> list[int]:
+        """Switch to a plan, given this delegate's encoders. Returns, for each chunk, the first chunk of its span."""
         self._plan = plan
-        self._tasks = {}
-        self._copied = set()
-        self._decoded = {}
-        node = plan.node_of(self._rank)
-        has_sum = (is_node_sum or len(plan.nodes[node]) == 1) and not plan.is_sharded
-        self.has_node_sum = has_sum
-        for number, chunk in enumerate(plan.chunks):
-            if chunk.segment not in self.buffers or (has_sum and plan.delegate(node, number) != self._rank):
-                continue
-            if self.is_read_by_mpi:
-                continue
-            response = response_format(plan, chunk)
-            is_narrow = (
-                self.buffers[chunk.segment].local.dtype == torch.float32 and response.spec.codec in DEVICE_CODECS
-            )
-            if has_sum and self.encoder is not None and is_narrow:
-                self._decoder = self._decoder or DeviceDecoder(self.device)
-                self._decoded[number] = response.codec
-            spec = push_format(plan, chunk, node).spec
-            residual = residual_of(chunk.segment)
-            if not has_sum or self.encoder is None or spec.codec not in DEVICE_CODECS:
-                self._copied.add(number)
-                continue
-            on_device = None
-            if residual is not None:
-                on_device = self.encoder.put(residual[chunk.begin : chunk.end])
-                residual[chunk.begin : chunk.end] = 0
-            self._tasks[number] = Task(
-                spec, TensorArray(self.buffers[chunk.segment].local[chunk.begin : chunk.end]), on_device
-            )
-        self._spans = _spans([chunk.end - chunk.begin for chunk in plan.chunks])
+        self.has_node_sum = (is_node_sum or len(plan.nodes[plan.node_of(self._rank)]) == 1) and not plan.is_sharded
+        sent = encoders if self.has_node_sum else range(len(plan.chunks))
+        self._copied = {number for number in sent if plan.chunks[number].segment in self.buffers}
+        """The chunks that go to the host unencoded."""
+        self._encoders = {}
+        for number in sorted(self._copied) if self.has_node_sum and self.encoder is not None else ():
+            if encoders[number].spec.codec in DEVICE_CODECS:
+                self._encoders[number] = encoders[number]
+        self._copied -= self._copied if self.is_read_by_mpi else self._encoders.keys()
+        self._spans = _spans([chunk.numel for chunk in plan.chunks])
         return [span.start for span in self._spans for _ in span]
-
-    def add_residuals_to(self, segment: int, residual: Array) -> None:
-        """Add a segment's device residuals to its host residual."""
-        for number, task in self._tasks.items():
-            assert self._plan is not None  # there are tasks
-            chunk = self._plan.chunks[number]
-            if chunk.segment == segment and task.residual is not None:
-                residual[chunk.begin : chunk.end] += task.residual.get()
-
-    def move_residuals_to(self, segment: int, residual: Array) -> None:
-        """Move a segment's device residuals to the host, since the next plan may give its chunks another delegate.
-
-        Each delegate writes only its own chunks.
-        """
-        self.add_residuals_to(segment, residual)
-        chunks = self._plan.chunks if self._plan is not None else ()
-        self._tasks = {number: task for number, task in self._tasks.items() if chunks[number].segment != segment}
-
-    def forget_plan(self) -> None:
-        """Release the plan with its device residuals."""
-        self._plan = None
-        self._tasks = {}
-
-    def drop_residuals(self) -> None:
-        """Zero the device residuals."""
-        for task in self._tasks.values():
-            if task.residual is not None:
-                task.residual.fill(0)
 
     def start_transfer(self, begin: int, stop: int, nccl: NcclGroup | None) -> Batch:
         """Start some complete spans: sum over the node if NCCL is used; copy to the host unless that is the total."""
         plan = self._plan
-        assert plan is not None  # `adopt` was called
         stream = self._send_stream if nccl is None else nccl.stream
         for span in self._spans if nccl is not None else ():
             for segment, part in _merged(plan, span) if begin <= span.start < stop else ():
@@ -148,9 +84,8 @@ class ChunkTransfers:
                 self.buffers[segment].download(part)
             for segment, part in _merged(plan, self._of_peers(plan, range(begin, stop))) if nccl is not None else ():
                 self.buffers[segment].local[part].fill_(-0.0)  # adding -0.0 changes no bit, not even the sign of a zero
-            payloads: dict[int, Any] = {}
-            for number in filter(self._tasks.__contains__, range(begin, stop)):
-                payloads |= self._encode(number)
+            for number in filter(self._encoders.__contains__, range(begin, stop)):
+                self._encode(number)
             is_ready = record_event(self.device, stream)
         ranges = {number: self._range_of(number) for number in range(begin, stop) if self.is_read_by_mpi}
         on_device = {
@@ -158,17 +93,16 @@ class ChunkTransfers:
             for n, (segment, part) in ranges.items()
             if segment in self.buffers
         }
-        return Batch(stop=stop, is_on_host=is_ready, payloads=payloads, on_device=on_device)
+        return Batch(stop=stop, is_on_host=is_ready, on_device=on_device)
 
-    def decode(self, number: int, payload: Bytes) -> bool:
-        if self._decoder is None or number not in self._decoded:
-            return False
+    def decode(self, number: int, codec: Codec, payload: Bytes) -> bool:
         segment, part = self._range_of(number)
+        if self.encoder is None or codec not in DEVICE_CODECS or segment not in self.buffers:
+            return False
+        total = TensorArray(self.buffers[segment].local[part])
         try:
             with self._module.device(self.device), self._module.stream(self._response_stream):
-                self._decoder.assign_sum(
-                    TensorArray(self.buffers[segment].local[part]), [payload], [self._decoded[number]]
-                )
+                self.encoder.decode_accumulate(total, [payload], [codec], [1.0], assign=True)
         except torch.OutOfMemoryError:  # backward has filled the device; an upload needs no extra memory
             return False
         return True
@@ -195,18 +129,16 @@ class ChunkTransfers:
         stream.wait_stream(self._module.current_stream(self.device))
         return self._module.stream(stream)
 
-    def _encode(self, number: int) -> Payloads:
-        """Encode a chunk. Out of memory, copy it unencoded; the host codec's residual then waits for the next plan."""
-        assert self.encoder is not None  # there is a task
+    def _encode(self, number: int) -> None:
+        """Encode a chunk. Out of memory, copy it unencoded: the host then makes the same payload."""
+        assert self.encoder is not None  # the chunk has an encoder
+        segment, part = self._range_of(number)
         try:
-            return self.encoder.start({number: self._tasks[number]})
+            self._encoders[number].begin(TensorArray(self.buffers[segment].local[part]), self.encoder)
         except torch.OutOfMemoryError:
-            segment, part = self._range_of(number)
             self.buffers[segment].download(part)
-            return {}
 
     def _range_of(self, number: int) -> tuple[int, slice]:
-        assert self._plan is not None  # `adopt` was called
         chunk = self._plan.chunks[number]
         return chunk.segment, slice(chunk.begin, chunk.end)
 

@@ -19,13 +19,10 @@ from hpcps.compression.accumulator import Accumulator
 from hpcps.core.config import RunConfig
 from hpcps.core.layout import Shard, TensorSpec
 from hpcps.errors import ConfigError
-from hpcps.kernels import Bytes, RealArray
-from hpcps.kernels.gpu.codecs import DeviceCodecs
+from hpcps.kernels import RealArray
 from hpcps.protocol.update_rule import Rule, RuleSpec
 from hpcps.torch.device.arrays import TensorArray
-from hpcps.torch.device.devices import accelerator
-from hpcps.torch.device.encoder import DeviceMemory, is_encoded, kernels_of
-from hpcps.torch.device.responses import DeviceResponses, choose_response_encoder
+from hpcps.torch.device.encoder import DeviceEncoder, choose_encoder, is_encoded
 from hpcps.torch.server import rules as server_optim
 from hpcps.torch.server.rules import TorchRule
 
@@ -41,14 +38,11 @@ _MAX_MEMORY_FRAC = 0.8
 """Shards may use this fraction of the device memory that is free at the start."""
 
 
-class ServerDevice:
+class ServerDevice(DeviceEncoder):
     """A GPU that no worker uses, given by its torch device name."""
 
     def __init__(self, name: str) -> None:
-        self.device = torch.device(name)
-        self.memory = DeviceMemory(self.device)
-        self._module = accelerator(self.device)
-        self._codecs = DeviceCodecs(self.memory, kernels_of(self.device))
+        super().__init__(torch.device(name))
         self._free_bytes = _MAX_MEMORY_FRAC * self._module.mem_get_info(self.device)[0]
 
     def claim(self, shard: Shard) -> bool:
@@ -61,18 +55,6 @@ class ServerDevice:
     def release(self, shard: Shard) -> None:
         """Release a shard's reservation."""
         self._free_bytes += _COPIES * shard.num_bytes
-
-    def empty(self, numel: int, dtype: Any) -> TensorArray:
-        """Allocate an accumulator."""
-        return self.memory.empty(numel, dtype)
-
-    def decode_accumulate(
-        self, acc: Any, payloads: Sequence[Bytes], codecs: Sequence[int], weights: Sequence[float], *, assign: bool
-    ) -> None:
-        """Like `hpcps.kernels.decode_accumulate`; the host may overwrite the payloads afterwards."""
-        with self._module.device(self.device):
-            on_device = [self.memory.asarray(payload) for payload in payloads]
-            self._codecs.decode_accumulate(acc, on_device, codecs, weights, assign=assign)
 
 
 class DeviceRule(TorchRule):
@@ -94,12 +76,12 @@ class DeviceRule(TorchRule):
         self.values = values
 
     def step(self, gradient: Any, **how: Any) -> None:
-        on_device: Any = gradient if isinstance(gradient, TensorArray) else self._gpu.memory.asarray(gradient)
+        on_device: Any = gradient if isinstance(gradient, TensorArray) else self._gpu.put(gradient)
         super().step(on_device, **how)
         torch.from_numpy(self.values).copy_(self._device_values.tensor)
 
     def _build(self, values: RealArray, *, fused: bool) -> None:
-        on_device: Any = self._gpu.memory.zeros(values.size, values.dtype)
+        on_device: Any = self._gpu.zeros(values.size, values.dtype)
         self._device_values = on_device
         super()._build(on_device, fused=False)  # torch picks the fastest implementation on a GPU
         self.values = values
@@ -134,7 +116,7 @@ def rules_on(device: str, *, where: str) -> MakeRule:
     return make
 
 
-def responses_on(device: str, config: RunConfig) -> DeviceResponses | None:
+def responses_on(device: str, config: RunConfig) -> DeviceEncoder | None:
     """Return the device that sums and encodes a server's chunks of the two-hop exchange, or None for the host.
 
     Raises:
@@ -143,7 +125,7 @@ def responses_on(device: str, config: RunConfig) -> DeviceResponses | None:
     exchanges = config.sync_mode != "async" and config.optimizer_on != "servers"
     if not (exchanges and any(is_encoded(codec) for _, codec in config.compression.parsed_rules())):
         return None
-    return choose_response_encoder(torch.device(device), where=config.compression.where)
+    return choose_encoder(torch.device(device), where=config.compression.where)
 
 
 def _choose(

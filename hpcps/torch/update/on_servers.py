@@ -213,7 +213,7 @@ class ServerUpdate:
             and (gradient := self.reducer.device_gradient(shard)) is not None
         }
         self.reducer.download(shard for shard in own if shard.key not in on_device)
-        return client.compression.encode_on_device(on_device)
+        return client.compression.encode_on_device(own, on_device)
 
     # --- values ----------------------------------------------------------------------------------------
 

@@ -95,7 +95,7 @@ def test_the_residual_survives_a_regrouping(codec: str, monkeypatch: pytest.Monk
     pool = WorkerClient._pool_residuals
 
     def residuals(client: WorkerClient) -> dict[int, np.ndarray]:
-        found = {key: state.encoder._residual for key, state in client.compression._states.items()}
+        found = {key: encoder.residual() for key, encoder in client.compression._encoders.items()}
         return {key: residual.copy() for key, residual in found.items() if residual is not None}
 
     def note(self: WorkerClient) -> None:

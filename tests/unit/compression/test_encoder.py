@@ -1,4 +1,4 @@
-"""`ShardEncoder` and `fits`: payloads, residuals, and codecs that do not fit."""
+"""`Encoder` and `fitting`: payloads, residuals, and codecs that do not fit."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from hpcps import kernels
-from hpcps.compression.encoder import Encoded, ShardEncoder, empty_payload, fits, plain
-from hpcps.core.codecs import Codec, CodecSpec
+from hpcps.compression.encoder import Encoded, Encoder, empty_payload, fitting, plain
+from hpcps.core.codecs import NONE, Codec, CodecSpec
 
 NUMEL = 1000
 LOSSY = ("fp16", "bf16", "int8", "onebit", "topk:0.05")
@@ -23,10 +23,8 @@ def sparse(seed: int = 0) -> np.ndarray:
     return x
 
 
-def encoder(text: str, *, feedback: bool = True, dtype: str = "float32") -> ShardEncoder:
-    made = ShardEncoder(NUMEL, dtype, feedback=feedback)
-    made.use(CodecSpec.parse(text))
-    return made
+def encoder(text: str, *, feedback: bool = True, dtype: str = "float32") -> Encoder:
+    return Encoder(CodecSpec.parse(text), NUMEL, dtype, feedback=feedback)
 
 
 def decoded(encoded: Encoded, dtype: str = "float32") -> np.ndarray:
@@ -38,7 +36,7 @@ def decoded(encoded: Encoded, dtype: str = "float32") -> np.ndarray:
 # codec         1      9     10   1000   elements of float32; 1000 of float64
 FITS = {
     "none":   (True, True, True, True, True),
-    "fp32":   (True, True, True, True, True),
+    "fp32":   (False, False, False, False, True),
     "fp16":   (True, True, True, True, False),
     "bf16":   (True, True, True, True, False),
     "int8":   (True, True, True, True, False),
@@ -51,8 +49,8 @@ FITS = {
 @pytest.mark.parametrize("text", FITS)
 def test_a_codec_fits_where_no_payload_is_longer_than_the_shard(text: str) -> None:
     spec = CodecSpec.parse(text)
-    found = [fits(spec, numel=numel, dtype="float32") for numel in (1, 9, 10, 1000)]
-    assert (*found, fits(spec, numel=1000, dtype="float64")) == FITS[text]
+    found = [fitting(spec, numel, "float32") for numel in (1, 9, 10, 1000)] + [fitting(spec, 1000, "float64")]
+    assert found == [spec if fits else NONE for fits in FITS[text]]
 
 
 @pytest.mark.parametrize(("text", "dtype"), [("fp16", "float64"), ("int8", "float64")])
@@ -76,7 +74,7 @@ def test_unsent_values_stay_in_the_residual_until_a_step_without_a_codec(text: s
     assert np.abs(np.sum(arrived, axis=0) - np.sum(xs[:3], axis=0)).max() > 1e-5
     made.use(CodecSpec(codec=Codec.NONE))
     arrived.append(decoded(made.encode(xs[3])))
-    assert made.take_residual() is None
+    assert made.residual() is None
     assert np.abs(np.sum(arrived, axis=0) - np.sum(xs, axis=0)).max() < 1e-5
 
 
@@ -85,7 +83,7 @@ def test_without_feedback_there_is_no_residual(text: str) -> None:
     made = encoder(text, feedback=False)
     first, second = (made.encode(dense()).payload.tobytes() for _ in range(2))
     assert first == second
-    assert made.take_residual() is None
+    assert made.residual() is None
 
 
 def test_a_switch_to_another_codec_keeps_the_residual() -> None:
@@ -96,13 +94,13 @@ def test_a_switch_to_another_codec_keeps_the_residual() -> None:
         total += dense(seed)
         arrived += decoded(made.encode(dense(seed)))
     assert np.abs(arrived - total).max() < 1e-5
-    assert made.take_residual() is None
+    assert made.residual() is None
 
 
 def test_fp32_of_float64_keeps_the_dropped_digits_in_the_residual() -> None:
     made, x = encoder("fp32", dtype="float64"), dense(dtype="float64")
     arrived = decoded(made.encode(x), "float64")
-    residual = made.take_residual()
+    residual = made.residual()
     assert residual is not None and residual.any()
     assert np.array_equal(arrived + residual, x)
 
@@ -112,20 +110,28 @@ def test_fp32_of_float64_keeps_the_dropped_digits_in_the_residual() -> None:
 
 def test_the_residual_can_be_handed_over() -> None:
     made, other = encoder("onebit"), encoder("none")
-    assert made.take_residual() is None
+    assert made.residual() is None
     made.encode(dense())
-    taken = made.take_residual()
+    taken = made.residual()
     assert taken is not None and taken.any()
-    assert made.take_residual() is None
-    other.put_residual(taken.copy())
+    other.set_residual(taken.copy())
     assert np.array_equal(decoded(other.encode(dense(1))), dense(1) + taken)
-    assert other.take_residual() is None
+    assert other.residual() is None
+
+
+def test_a_shared_residual_stays_in_its_memory() -> None:
+    shared, x = np.zeros(NUMEL, np.float32), dense()
+    arrived = decoded(Encoder(CodecSpec.parse("int8"), NUMEL, "float32", shared=shared).encode(x))
+    assert shared.any() and np.array_equal(arrived + shared, x)
+    following = Encoder(NONE, NUMEL, "float32", shared=shared)
+    assert np.array_equal(decoded(following.encode(arrived)), x)
+    assert following.is_plain and not shared.any()
 
 
 def test_a_zero_residual_counts_as_none() -> None:
     made = encoder("int8")
-    made.put_residual(np.zeros(NUMEL, np.float32))
-    assert made.take_residual() is None
+    made.set_residual(np.zeros(NUMEL, np.float32))
+    assert made.residual() is None
 
 
 def test_values_that_do_not_count_become_a_payload_of_no_elements() -> None:
