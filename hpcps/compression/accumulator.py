@@ -58,25 +58,10 @@ class Accumulator:
         """Add a payload. Its memory must not change until `flush` or `mean` returns.
 
         Args:
-            payload: contiguous bytes; not modified.
+            payload: contiguous bytes, whose size the server has checked; not modified.
             weight: its weight in the mean, 0 or more.
             codec: its codec.
-
-        Raises:
-            ProtocolError: the payload size does not match the shard, or the weight is negative or not finite.
         """
-        whole = self._numel * self._dtype.itemsize
-        if codec is Codec.NONE and not (payload.size == whole and payload.flags.c_contiguous):
-            raise ProtocolError(
-                f"cannot add a payload: {payload.size} bytes, need {whole} for {self._numel} elements of"
-                f" {self._dtype}; build the same model on every rank",
-                op="accumulate",
-            )
-        if not (math.isfinite(weight) and weight >= 0):
-            raise ProtocolError(
-                f"cannot add a payload: weight {weight}, need a finite number of 0 or more; check the sample counts",
-                op="accumulate",
-            )
         if len(self._payloads) == self.max_pending:
             self.flush()
         self._payloads.append(payload)

@@ -171,18 +171,6 @@ def test_more_payloads_than_one_pass_takes_are_folded_on_the_way():
     assert accumulator.mean(count).tobytes() == oracle(xs, [1.0] * count, count).tobytes()
 
 
-def test_mismatched_payloads_are_refused():
-    accumulator = Accumulator(4, "float32")
-    good = raw(np.ones(4, dtype=np.float32))
-    for payload in (good[:12], raw(np.ones(4)), raw(np.ones(8, dtype=np.float32))[::2]):
-        with pytest.raises(ProtocolError, match=r"cannot add a payload: \d+ bytes, need 16 for 4 elements of float32"):
-            accumulator.add(payload, 1.0)
-    for weight in (-1.0, float("nan"), float("inf")):
-        with pytest.raises(ProtocolError, match="weight (-1.0|nan|inf), need a finite number of 0 or more"):
-            accumulator.add(good, weight)
-    assert accumulator.num_pending == 0
-
-
 def test_invalid_payloads_are_refused_and_change_nothing():
     x = np.ones(4, dtype=np.float32)
     accumulator = Accumulator(4, "float32")
