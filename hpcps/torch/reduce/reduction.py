@@ -21,6 +21,8 @@ __all__ = ["Reduction", "copy_weighted_"]
 
 _MAX_SMALL_ELEMS = 1 << 14
 """A smaller gradient stays in the cache between its copy and its scaling."""
+_MIN_JOINED = 4
+"""For fewer small gradients, one call each takes less time than the calls that copy and scale them together."""
 _MIN_KERNEL_ELEMS = 1 << 18
 """Below this size the conversion to arrays costs what the kernel's prefetching saves."""
 
@@ -98,6 +100,7 @@ class Reduction:
         params = self.reducer.params
         views = self.reducer.views
         small: dict[int, torch.Tensor] = {}
+        may_join = len(indices) >= _MIN_JOINED
         self._taken.update(indices)
         for index in indices:
             gradient = params[index].grad
@@ -106,7 +109,7 @@ class Reduction:
             elif gradient.is_sparse:
                 self._on_sparse(index)
                 copy_weighted_(views[index], gradient, scale)
-            elif gradient.dtype is torch.float32 and 0 < gradient.numel() < _MAX_SMALL_ELEMS:
+            elif may_join and gradient.dtype is torch.float32 and 0 < gradient.numel() < _MAX_SMALL_ELEMS:
                 small[index] = gradient
             else:
                 copy_weighted_(views[index], gradient, scale)
