@@ -200,7 +200,9 @@ def _converge(converge: Results) -> Table:
 def _article(article: Results, target: Results) -> Table:
     steps = [
         ("groups of three", "DDP", "article", "ddp/groups"),
+        ("sync mode, int8", "DDP", "article", "ddp/int8"),
         ("sync mode, `--optimizer-on servers`", "DDP", "article", "ddp/servers"),
+        ("sync mode, `--optimizer-on servers`, int8", "DDP", "article", "ddp/servers-int8"),
         ("speeds 3:2:1:1, 1 Gb/s", "tuned DDP", "fast-net", "ddp-tuned/lossless"),
         ("eight equal workers that only communicate, 1 Gb/s", "DDP", "eight", "ddp/whole"),
     ]

@@ -1,8 +1,8 @@
 """Six workers in groups of three with two servers, and the cost of the exchange, beside torch DDP (gloo). As root.
 
     part        runs                                  figures
-    article     race.py's cluster of that name        throughput over plain DDP's: in groups of three, and in sync mode
-                                                      with the servers' optimizer
+    article     race.py's cluster of that name        throughput over plain DDP's: in groups of three; in sync mode with
+                                                      int8; with the servers' optimizer, lossless and with int8
     fast-net    race.py's cluster of that name        throughput over tuned DDP's
     eight       net.py's eight workers at 1 Gb/s      step over DDP's
     cpu         exchange_cpu.py's two workers         CPU time of the lossless exchange over gloo's
@@ -33,7 +33,7 @@ from storing import Store, add_store_option
 
 NUM_NET_STEPS = 65
 PARTS = {
-    "article": ("ddp", "groups", "servers"),
+    "article": ("ddp", "groups", "int8", "servers", "servers-int8"),
     "fast-net": ("ddp-tuned", "lossless"),
     "eight": ("ddp", "whole"),
     "cpu": ("alone", "gloo", "lossless"),
@@ -81,6 +81,10 @@ ROWS = {
         "servers",
         1.0,
         DDP_S / ideal_step_s("article", sum_models(6, 2), pulled=1),
+    ),
+    "int8": Row("article", "ddp", "int8", 1.65, DDP_S / ideal_step_s("article", sum_models(6, 2) / 4)),
+    "servers_int8": Row(
+        "article", "ddp", "servers-int8", 1.3, DDP_S / ideal_step_s("article", sum_models(6, 2) / 4, pulled=1 / 4)
     ),
     "fast_net": Row(
         "fast-net",

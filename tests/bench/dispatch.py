@@ -48,7 +48,7 @@ BENCHMARKS = {
     ),
     "article": Benchmark(
         "article.py",
-        "groups of three, the servers' optimizer and the exchange's cost against DDP; 25 minutes",
+        "groups of three, the servers' optimizer and the exchange's cost against DDP; 30 minutes",
         needs_root=True,
     ),
     "converge": Benchmark("converge.py", "time to a validation loss against DDP and its hooks", needs_root=True),

@@ -72,7 +72,7 @@ def test_real(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_article(bench: Bench) -> None:
     seconds = {"ddp": 4, "ddp-tuned": 4, "gloo": 3, "alone": 1}
-    assert bench("article --store", measure=lambda _, name, __: seconds.get(name, 2))["article"].count(TWICE) == 6
+    assert bench("article --store", measure=lambda _, name, __: seconds.get(name, 2))["article"].count(TWICE) == 7
 
 
 def test_recommender(bench: Bench) -> None:
