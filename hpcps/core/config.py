@@ -172,6 +172,9 @@ class MergeConfig(Section, frozen=True, kw_only=True):
         "how long a group keeps training while a merge is under way, as a fraction of local_steps; 0: it stops until"
         " all groups have merged",
     ] = 1.0
+    floor: Annotated[
+        NonNegative, "raises the singular values of a merged change to this multiple of their mean; 0: off; try 1.8"
+    ] = 0.0
     outer_lr: Annotated[Positive, "learning rate of a merge: it scales the groups' mean parameter change"] = 1.0
     outer_momentum: Annotated[Fraction, "Nesterov momentum of a merge; DiLoCo uses 0.9, with outer_lr 0.7"] = 0.0
 

@@ -65,6 +65,7 @@ class TensorSpec:
         server: index of the server that the user pinned it to; -1: any.
         part: index of the optimizer that updates it; a script may have several.
         shape: its shape if the optimizer needs the whole tensor; empty if it may be split anywhere.
+        row_elems: elements for each index of its first dim, if it has several dims; else 0.
     """
 
     name: str
@@ -75,6 +76,7 @@ class TensorSpec:
     server: int = -1
     part: int = 0
     shape: tuple[int, ...] = ()
+    row_elems: int = 0
 
     @property
     def space(self) -> Space:

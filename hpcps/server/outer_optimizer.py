@@ -4,9 +4,12 @@ With local steps, groups push the change of their parameters instead of a gradie
 change like a negative gradient, so that momentum can carry progress from one period to the next. A window that holds
 only part of the global batch counts as that fraction of a step. Momentum costs one more copy of the shard.
 
-Rate and momentum act only on the pieces that an optimizer has moved. A piece that a script has written becomes the mean
-of the groups' values, and loses its momentum (``worker/assignments.py``). What a stalled group then sends
-for that piece up to that turn is dropped, including its own write, which would undo the other groups' steps since.
+``merge.floor`` first raises the small singular values of each matrix's mean change (``singular_floor.py``). That keeps
+no state, and commutes with the fraction of a window.
+
+Floor, rate and momentum act only on the pieces that an optimizer has moved. A piece that a script has written
+becomes the mean of the groups' values, and loses its momentum (``worker/assignments.py``). What a stalled group then
+sends for that piece up to that turn is dropped, including its own write, which would undo the others' steps since.
 
 Source: A. Douillard et al., DiLoCo: Distributed Low-Communication Training of Language Models, 2023 (arXiv:2311.08105).
 """
@@ -23,9 +26,10 @@ from hpcps.comm.channel import Array, Bytes
 from hpcps.compression.dispatch import decode
 from hpcps.core.codecs import Codec
 from hpcps.core.config import MergeConfig
-from hpcps.core.layout import Shard
+from hpcps.core.layout import Shard, TensorSpec
 from hpcps.protocol.messages import Mark, PushHeader
 from hpcps.server.actions import Close
+from hpcps.server.singular_floor import raise_singular_values_
 
 __all__ = ["OuterOptimizer"]
 
@@ -44,8 +48,11 @@ class OuterOptimizer:
     It migrates; no push outlives a checkpoint.
     """
 
-    def __init__(self, shard: Shard, config: MergeConfig, assigned_at: dict[int, tuple[int, int]]) -> None:
+    def __init__(
+        self, shard: Shard, tensors: Sequence[TensorSpec], config: MergeConfig, assigned_at: dict[int, tuple[int, int]]
+    ) -> None:
         self._shard = shard
+        self._tensors = tensors
         self._config = config
         self._momentum: Array | None = None
         self._ranges = [slice(piece.offset, piece.offset + piece.numel) for piece in shard.pieces]
@@ -94,7 +101,7 @@ class OuterOptimizer:
                     result[at] = self._assign(index, values[at], change[at], mark=marks[index], window=window)
                     continue
                 if marks[index] & Mark.MOVED:
-                    self._accelerate_(result[at], at, step_frac=window.step_frac)
+                    self._accelerate_(result[at], index, step_frac=window.step_frac)
                 elif not marks[index]:
                     result[at] = 0
                 result[at] += values[at]
@@ -124,11 +131,14 @@ class OuterOptimizer:
                 self._momentum[at] = saved
         return others
 
-    def _accelerate_(self, update: Array, at: slice, *, step_frac: float) -> None:
+    def _accelerate_(self, update: Array, index: int, *, step_frac: float) -> None:
+        piece = self._shard.pieces[index]
+        if self._config.floor and (row_elems := self._tensors[piece.tensor].row_elems):
+            raise_singular_values_(update, start=piece.start, row_elems=row_elems, factor=self._config.floor)
         if decay := self._config.outer_momentum:
             if self._momentum is None:
                 self._momentum = np.zeros(self._shard.numel, update.dtype)
-            momentum = self._momentum[at]
+            momentum = self._momentum[self._ranges[index]]
             momentum *= decay**step_frac
             momentum += update
             update += (decay * step_frac) * momentum

@@ -88,7 +88,7 @@ class ServerParts:
         self._specs = [RuleSpec.from_json(rule) for rule in registration.rules]
         self._targets: dict[int, int] = {}
         """The world rank to which each shard has migrated from here."""
-        self.store = ShardStore(context, self._specs, stats)
+        self.store = ShardStore(context, self._specs, self.tensors, stats)
         own = self.route.shards_of(context.index)
         for shard in own:
             self.store.add(shard, self._make_rule(shard))

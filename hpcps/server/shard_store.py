@@ -18,7 +18,7 @@ import numpy as np
 
 from hpcps.comm.channel import Array, Bytes, Message, RequestHandle
 from hpcps.compression.accumulator import Accumulator
-from hpcps.core.layout import Shard
+from hpcps.core.layout import Shard, TensorSpec
 from hpcps.core.pacing import REAL_DEVICE
 from hpcps.errors import version_error
 from hpcps.protocol.control_base import Finite, Natural
@@ -107,11 +107,14 @@ class ShardStore:
         before_change: called with a shard's key before its values or optimizer state change.
     """
 
-    def __init__(self, context: ServerContext, specs: Sequence[RuleSpec], stats: ServerStats) -> None:
+    def __init__(
+        self, context: ServerContext, specs: Sequence[RuleSpec], tensors: Sequence[TensorSpec], stats: ServerStats
+    ) -> None:
         self._channel = channel = context.channel
         self._config = context.config
         self._device = context.emulated or REAL_DEVICE
         self._specs = specs
+        self._tensors = tensors
         self._stats = stats
         has_links = channel.transport.link.effective_rate(channel.slowest_link_bytes_per_s) > 0
         compresses = {"auto": has_links, "on": True, "off": False}[context.config.compression.responses]
@@ -125,7 +128,7 @@ class ShardStore:
     def add(self, shard: Shard, rule: Rule, contents: WindowContents | None = None) -> HeldShard:
         """Add a shard, with the rule's current values."""
         contents = contents or WindowContents(bytearray(len(shard.pieces)))
-        outer = OuterOptimizer(shard, self._config.merge, contents.assigned_at)
+        outer = OuterOptimizer(shard, self._tensors, self._config.merge, contents.assigned_at)
         held = self.shards[shard.key] = HeldShard(shard, rule, rule.accumulator(), outer, contents)
         if not self._channel.shares_memory:
             self._allocate_values(held)

@@ -106,6 +106,11 @@ BENCHMARKS = {
         path="tests/support",
         one_thread=True,
     ),
+    "merge": Benchmark(
+        "merge.py",
+        "final validation loss with merge.floor, against the plain mean and sync mode; 30 minutes (HPCPS_DATA)",
+        one_thread=True,
+    ),
     "diagnosis": Benchmark(
         "diagnosis.py",
         "the bottleneck diagnosis on jobs with one planted bottleneck each; ARGS=--record renews tests/recorded",

@@ -48,7 +48,8 @@ def describe_tensor(param: torch.Tensor, name: str, *, param_group: int = 0, who
         )
     numel = param.numel() * (2 if param.is_complex() else 1)
     shape = tuple(param.shape) or (1,) if whole else ()
-    return TensorSpec(name=name, numel=numel, dtype=_NAMES[wire], param_group=param_group, shape=shape)
+    row = numel // len(param) if numel and param.dim() > 1 else 0
+    return TensorSpec(name=name, numel=numel, dtype=_NAMES[wire], param_group=param_group, shape=shape, row_elems=row)
 
 
 def describe_parameters(

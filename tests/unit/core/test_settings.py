@@ -175,7 +175,8 @@ UNKNOWN = [
     ("data", "it is a section, need one setting; set one of data.prefetch_steps, data.lease_steps, data.buffers"),
     (
         "merge.xyzzy",
-        "unknown, and no similar name exists; set one of merge.max_delay_frac, merge.outer_lr, merge.outer_momentum",
+        "unknown, and no similar name exists; set one of merge.max_delay_frac, merge.floor, merge.outer_lr,"
+        " merge.outer_momentum",
     ),
     ("xyzzy", "unknown, and no similar name exists; list all with hpcps run --show-config"),
 ]
