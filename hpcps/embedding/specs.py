@@ -12,7 +12,7 @@ from typing import Any
 import torch
 
 from hpcps.core.codecs import Codec
-from hpcps.embedding.base import ServerTable
+from hpcps.embedding.modules import ServerTable
 from hpcps.embedding.optimizers import ROW_OPTIMIZERS
 from hpcps.embedding.state import TableHost
 from hpcps.errors import ConfigError

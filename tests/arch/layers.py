@@ -74,14 +74,14 @@ MAY_IMPORT = {
 
 LIBRARIES = {
     "mpi4py": "transport",
-    "torch": "checkpoint.keyed_rows checkpoint.export_file checkpoint.increments checkpoint.start_source"
+    "torch": "checkpoint.keyed_rows checkpoint.export_file"
     " checkpoint.warm_start checkpoint.hyperparameters"
-    " torch ddp integrations demo embedding.base embedding.modules embedding.specs"
-    " embedding.averaging embedding.lookups"
+    " torch ddp integrations demo embedding.modules embedding.specs"
+    " embedding.lookups"
     " embedding.tables embedding.weight embedding.contents embedding.state"
     " embedding.convert checkpoint.script_state checkpoint.export runtime.features runtime.job runtime.models",
     "h5py": "files.hdf5_file telemetry.step_tables torch.hdf5.checks torch.hdf5.samples",
-    "pyarrow": "torch.files.cells torch.files.dataset torch.files.index torch.files.parquet torch.files.source"
+    "pyarrow": "torch.files.cells torch.files.dataset torch.files.index torch.files.source"
     " torch.files.reader torch.files.table torch.files.text",
     "cupy": "kernels.gpu",
     "numpy": "policy kernels transport files protocol exchange comm compression telemetry worker server torch"

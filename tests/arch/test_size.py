@@ -32,7 +32,7 @@ BUDGETS = {
     "runtime": 2050,
     "server": 1484,
     "telemetry": 2052,
-    "torch": 11945,
+    "torch": 11876,
     "transport": 1920,
     "worker": 4155,
 }

@@ -15,7 +15,7 @@ from torch import nn
 
 import hpcps.torch as ht
 from hpcps.core.config import RunConfig
-from hpcps.embedding.base import _take_gradient
+from hpcps.embedding.modules import _take_gradient
 from hpcps.runtime.job import Job
 from hpcps.torch.device.devices import accelerator
 

@@ -28,7 +28,7 @@ import hpcps.torch as ht
 from hpcps.core.config import CapacityConfig, CheckpointConfig, PartitionConfig, RunConfig, StalenessConfig
 from hpcps.errors import DataError
 from hpcps.runtime.job import Job
-from hpcps.torch.data import order_source, orders
+from hpcps.torch.data import orders
 
 NUM_SAMPLES = 50
 POINTS = torch.randn(NUM_SAMPLES, 4, generator=torch.Generator().manual_seed(0))
@@ -209,8 +209,8 @@ def test_a_resumed_job_continues_with_the_same_samples(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
     monkeypatch.setattr(os, "fsync", lambda file: None)
-    for module in (orders, order_source) if kind == "chunks" else ():
-        monkeypatch.setattr(module, "CHUNK_BATCHES", 3)
+    if kind == "chunks":
+        monkeypatch.setattr(orders, "CHUNK_BATCHES", 3)
 
     def run(folder: Path) -> list[Any]:
         config = RunConfig(checkpoint=CheckpointConfig(dir=str(folder), every="4", keep=100))

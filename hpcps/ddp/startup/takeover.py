@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 import torch.distributed as dist
 
-from hpcps.ddp.startup.environment import torchrun_environment
+from hpcps.ddp.startup.join import torchrun_environment
 from hpcps.errors import LaunchError
 from hpcps.runtime.failures import abort_with_error
 from hpcps.runtime.interpreter import exit_code, flush_files, run_as_main

@@ -18,8 +18,8 @@ import torch
 from torch import nn
 
 from hpcps.core.units import counted
-from hpcps.embedding.base import ServerTable, request_rows
 from hpcps.embedding.convert.layer import Layer, convert_layer_, find_obstacle, replace_values_
+from hpcps.embedding.modules import ServerTable, request_rows
 from hpcps.embedding.specs import is_in_job
 from hpcps.embedding.weight import Initializer, initial_std
 from hpcps.errors import ConfigError

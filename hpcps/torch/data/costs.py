@@ -20,7 +20,16 @@ from torch.utils.data import Dataset, TensorDataset
 from hpcps.errors import DataError
 from hpcps.torch.data.samples import reads_like
 
-__all__ = ["Cost", "Floats", "LearnedCost", "SampleIndices", "SampleCosts", "read_costs"]
+__all__ = [
+    "Cost",
+    "Floats",
+    "LearnedCost",
+    "SampleCosts",
+    "SampleIndices",
+    "column_means",
+    "cost_columns",
+    "read_costs",
+]
 
 Floats: TypeAlias = npt.NDArray[np.float64]
 SampleIndices: TypeAlias = npt.NDArray[np.int64]
@@ -112,35 +121,27 @@ def read_costs(dataset: Dataset[Any], cost: Cost, num_samples: int) -> SampleCos
     Raises:
         DataError: the shape is wrong, or a value is out of range; names the sample.
     """
-    if isinstance(cost, LearnedCost):
-        features = _table(dataset, cost.features, num_samples, what="feature")
-        _check(features, features >= 0, what="feature", need="a finite number of 0 or more")
-        if features.shape[1] > MAX_FEATURES:
-            raise DataError(
-                f"cannot learn costs from {features.shape[1]} features per sample; need 1 to {MAX_FEATURES}; choose"
-                " those that best predict a sample's compute time"
-            )
-        parts = [np.ones((num_samples, 1))]
-        for column in features.T:
-            parts += [_scaled(column)[:, None], _scaled(column * column)[:, None]]
-        return SampleCosts(np.concatenate(parts, axis=1), learned=True)
-    costs = _table(dataset, cost, num_samples, what="cost")
-    _check(costs, costs > 0, what="cost", need="a finite number above 0")
-    if costs.shape[1] != 1:
-        raise DataError(f"cannot use {costs.shape[1]} costs per sample; need one; use LearnedCost for features")
-    return SampleCosts(_scaled(costs[:, 0])[:, None], learned=False)
+    learned = isinstance(cost, LearnedCost)
+    column = cost.features if isinstance(cost, LearnedCost) else cost
+    values = _values(dataset, column, num_samples, what="feature" if learned else "cost")
+    columns = cost_columns(values, num_samples, learned=learned, allows_zero=learned)
+    return SampleCosts(columns / column_means(columns), learned=learned)
 
 
-def _table(dataset: Dataset[Any], column: Column, num_samples: int, *, what: str) -> Floats:
-    """Read a column into an array with one row per sample."""
-    values: Any = column
+def _values(dataset: Dataset[Any], column: Column, num_samples: int, *, what: str) -> Any:
     if isinstance(column, int) and reads_like(dataset, TensorDataset):
         _check_index(column, len(dataset.tensors), what=what)
-        values = dataset.tensors[column]
-    elif callable(column):
-        values = [column(dataset[index]) for index in range(num_samples)]
-    elif isinstance(column, (str, int)):
-        values = [_field(dataset[index], column, index, what=what) for index in range(num_samples)]
+        return dataset.tensors[column]
+    if callable(column):
+        return [column(dataset[index]) for index in range(num_samples)]
+    if isinstance(column, (str, int)):
+        return [_field(dataset[index], column, index, what=what) for index in range(num_samples)]
+    return column
+
+
+def cost_columns(values: Any, num_samples: int, *, learned: bool, allows_zero: bool) -> Floats:
+    """Check the costs or features of some samples, and return the columns of their `SampleCosts`, before scaling."""
+    what = "feature" if learned else "cost"
     if isinstance(values, torch.Tensor):
         values = values.detach().cpu()
         values = (values.to(torch.float64) if values.is_floating_point() else values).numpy()
@@ -153,9 +154,25 @@ def _table(dataset: Dataset[Any], column: Column, num_samples: int, *, what: str
     if table.ndim != 2 or len(table) != num_samples or table.shape[1] < 1:
         raise DataError(
             f"cannot read the {what} of each sample: got shape {np.shape(values)}, need {num_samples} rows, one per"
-            " sample; pass the column of this dataset"
+            " sample; pass the column of this dataset. For a FileDataset, a cost function gets a whole batch"
         )
-    return table
+    is_valid = (table >= 0 if allows_zero else table > 0) & np.isfinite(table)
+    if not is_valid.all():
+        index = is_valid.all(axis=1).argmin()
+        raise DataError(
+            f"cannot use the {what} of sample {index}: got {', '.join(map(str, table[index].tolist()))}, need a finite"
+            f" number {'of 0 or more' if allows_zero else 'above 0'}; correct the column or the function"
+        )
+    if not learned:
+        if table.shape[1] != 1:
+            raise DataError(f"cannot use {table.shape[1]} costs per sample; need one; use LearnedCost for features")
+        return table
+    if table.shape[1] > MAX_FEATURES:
+        raise DataError(
+            f"cannot learn costs from {table.shape[1]} features per sample; need 1 to {MAX_FEATURES}; choose those that"
+            " best predict a sample's compute time"
+        )
+    return np.stack([np.ones(num_samples), *(term for each in table.T for term in (each, each * each))], axis=1)
 
 
 def _field(sample: Any, column: str | int, index: int, *, what: str) -> Any:
@@ -176,19 +193,6 @@ def _check_index(column: int, count: int, *, what: str) -> None:
         )
 
 
-def _check(table: Floats, valid: npt.NDArray[np.bool_], *, what: str, need: str) -> None:
-    """Raise for the first sample whose value is not finite or out of range."""
-    bad = np.flatnonzero(~(valid & np.isfinite(table)).all(axis=1))
-    if bad.size:
-        index = int(bad[0])
-        raise DataError(
-            f"cannot use the {what} of sample {index}: got {', '.join(map(str, table[index].tolist()))}, need {need};"
-            " correct the column or the function"
-        )
-
-
-def _scaled(column: Floats) -> Floats:
-    """Scale a column to a mean of 1, unless it is all zero. The sum is exact, hence equal on every machine."""
-    mean = math.fsum(column.tolist()) / len(column)
-    scaled: Floats = column / mean if mean > 0 else column
-    return scaled
+def column_means(columns: Floats) -> Floats:
+    """Return the mean of each column, or 1 if it is all zero. The sum is exact, hence equal on every machine."""
+    return np.array([math.fsum(each.tolist()) / len(each) or 1.0 for each in columns.T])

@@ -8,7 +8,6 @@ from __future__ import annotations
 import dataclasses
 import hashlib
 import logging
-import math
 import tempfile
 import time
 import weakref
@@ -20,11 +19,18 @@ from typing import Any
 
 import msgspec
 import numpy as np
-import torch
 
 from hpcps.errors import DataError
 from hpcps.protocol.batch_messages import BatchAssignment
-from hpcps.torch.data.costs import MAX_FEATURES, MIN_COST, Cost, Floats, LearnedCost, SampleCosts
+from hpcps.torch.data.costs import (
+    MIN_COST,
+    Cost,
+    Floats,
+    LearnedCost,
+    SampleCosts,
+    column_means,
+    cost_columns,
+)
 from hpcps.torch.data.epochs import Batch, EpochRunner
 from hpcps.torch.data.orders import NUM_FILLERS
 from hpcps.torch.files.columns import Jagged
@@ -79,7 +85,7 @@ class FileCosts:
                 " or a function of a batch"
             )
         columns = self._columns(first)
-        self._means = np.array([math.fsum(each) / len(each) or 1.0 for each in columns.T.tolist()])
+        self._means = column_means(columns)
         self.first = SampleCosts(columns, learned=self._is_learned)
 
     def select(self, nominal: BatchAssignment, group: LazyBatch, *, least: int) -> tuple[BatchAssignment, BatchWork]:
@@ -98,21 +104,7 @@ class FileCosts:
     def _columns(self, batch: LazyBatch) -> Floats:
         values = self._cost(batch) if callable(self._cost) else batch[self._cost]
         values = values.lengths.clamp(min=1) if isinstance(values, Jagged) else values
-        table: Floats = torch.as_tensor(values, device="cpu").detach().double().numpy()
-        table = table[:, None] if table.ndim == 1 else table
-        most = MAX_FEATURES if self._is_learned else 1
-        if table.ndim != 2 or len(table) != batch.size or not 1 <= table.shape[1] <= most:
-            raise DataError(
-                f"cannot use costs of shape {table.shape} for {batch.size} samples: need a row per sample, of at most"
-                f" {most} numbers; for a FileDataset, a cost function gets a whole batch"
-            )
-        if (bad := table[~(np.isfinite(table) & (table >= 0))]).size:
-            raise DataError(
-                f"cannot use a cost of {bad[0]}: need a finite number of 0 or more; correct the column or the function"
-            )
-        if not self._is_learned:
-            return table
-        return np.stack([np.ones(len(table)), *(term for each in table.T for term in (each, each * each))], axis=1)
+        return cost_columns(values, batch.size, learned=self._is_learned, allows_zero=True)
 
 
 def cut_by_cost(

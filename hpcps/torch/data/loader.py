@@ -21,18 +21,13 @@ from hpcps.errors import DataError
 from hpcps.protocol.batch_messages import STREAM_SAMPLES
 from hpcps.runtime.job import Job
 from hpcps.torch.data.costs import Cost, SampleIndices, read_costs
-from hpcps.torch.data.dataset_probe import DatasetProbe
 from hpcps.torch.data.epochs import Batch, EpochRunner, Rows
 from hpcps.torch.data.file_batches import FileBatches
 from hpcps.torch.data.micro_batches import MicroBatcher, MicroCollate, check_micro_batch, rows_of_parts
-from hpcps.torch.data.order_source import EpochSampler
-from hpcps.torch.data.orders import NUM_FILLERS
-from hpcps.torch.data.sampler import BalancedBatchSampler
-from hpcps.torch.data.samples import digest_samples, is_built_in, reads_like, without_bypass
-from hpcps.torch.data.splitter import JobSplitter
-from hpcps.torch.data.stream import Stream
-from hpcps.torch.data.stream_check import StreamCheck, WatchedStream
-from hpcps.torch.data.stream_probe import StreamProbe
+from hpcps.torch.data.orders import NUM_FILLERS, EpochSampler
+from hpcps.torch.data.sampler import BalancedBatchSampler, JobSplitter
+from hpcps.torch.data.samples import DatasetProbe, digest_samples, is_built_in, reads_like, without_bypass
+from hpcps.torch.data.stream import Stream, StreamCheck, StreamProbe, WatchedStream
 from hpcps.torch.device.devices import accelerator, cpu_default_device
 from hpcps.torch.files.dataset import FileDataset
 from hpcps.torch.files.table import Table, to_tensors

@@ -10,7 +10,7 @@ import pytest
 
 from hpcps.cli import launch, sbatch
 from hpcps.cli.implied_flags import read_launch_request
-from hpcps.ddp.startup.environment import torchrun_environment
+from hpcps.ddp.startup.join import torchrun_environment
 from hpcps.errors import LaunchError
 from hpcps.launch.mpirun import Launcher
 

@@ -6,8 +6,7 @@ import pytest
 import torch
 
 from hpcps.core.settings import nested_layer, resolve
-from hpcps.ddp.startup.environment import torchrun_environment
-from hpcps.ddp.startup.join import _is_own_address, reserve_port
+from hpcps.ddp.startup.join import _is_own_address, reserve_port, torchrun_environment
 from hpcps.errors import ConfigError
 
 

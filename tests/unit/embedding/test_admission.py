@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from hpcps import kernels
-from hpcps.embedding.admission import Admission, access_spec
+from hpcps.embedding.store import Admission, access_spec
 from hpcps.protocol.table_spec import TableSpec
 
 NUM_IDS = 300

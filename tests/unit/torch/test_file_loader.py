@@ -27,7 +27,6 @@ from hpcps.core.config import CapacityConfig, RunConfig
 from hpcps.errors import DataError
 from hpcps.runtime.job import Job
 from hpcps.torch.data.file_batches import cut_by_cost
-from hpcps.torch.files import parquet
 
 TOTAL = 1202
 """With batches of 100, the last one leaves a worker without samples."""
@@ -137,7 +136,7 @@ def test_a_resume_in_another_order_is_refused(files: Path, tmp_path: Path, monke
         with pytest.raises(DataError, match="another order.* lanes=6, buffer_rows=150 and shuffle=True"):
             run(**options)
     with monkeypatch.context() as patch, pytest.raises(DataError, match="another order"):
-        patch.setattr(parquet, "_BLOCKS_PER_LANE", 1)  # as if a release had cut the files elsewhere
+        patch.setattr("hpcps.torch.files.index._BLOCKS_PER_LANE", 1)  # as if a release had cut the files elsewhere
         run()
     assert pooled(run(), 0) == whole[600:]
 
