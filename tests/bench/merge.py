@@ -40,6 +40,8 @@ from hpcps.torch.model.flat import describe_tensor
 
 PERIOD, DELAY, RAMP_STEPS = 8, 4, 10
 SEEDS = (0, 1, 2)
+LEVELS = ("low", "usual", "high", "highest")
+"""Names of a task's learning rates."""
 FLOOR = 1.8
 CONTESTANTS = {"mean": (2, 0.0), "floor": (2, FLOOR), "sync": (1, 0.0), "one-group": (1, FLOOR), "floor-1": (2, 1.0)}
 """The number of groups, and ``merge.floor``."""
@@ -130,7 +132,7 @@ def merge_seconds(floor: float) -> float:
 def train_missing(args: argparse.Namespace, runs: dict[str, dict], store: Store) -> None:
     """Add the runs that are not yet in ``runs``, the highest rates first, until the time is over."""
     began_s = time.monotonic()
-    for level, name, seed in itertools.product((2, 1, 0), args.tasks, SEEDS):
+    for level, name, seed in itertools.product(reversed(range(len(LEVELS))), args.tasks, SEEDS):
         task, problem = TASKS[name], None
         for contestant in args.contestants:
             key = f"{name}_{task.rates[level]:g} {seed} {contestant}"
@@ -149,7 +151,7 @@ def judge(args: argparse.Namespace, runs: dict[str, dict], store: Store) -> list
     """Print and store each cell. One that lacks a run, or has a diverged one, is SHORT."""
     figures = []
     for name in args.tasks:
-        for level, rate in zip(("low", "usual", "high"), TASKS[name].rates, strict=True):
+        for level, rate in zip(LEVELS, TASKS[name].rates, strict=True):
             losses = {contestant: [math.nan] * len(SEEDS) for contestant in args.contestants}
             for contestant, seed in itertools.product(args.contestants, SEEDS):
                 if run := runs.get(f"{name}_{rate:g} {seed} {contestant}"):

@@ -27,14 +27,15 @@ class Task:
     Args:
         make: the problem, given a seed and the number of training samples.
         optimizer: given the parameters and a learning rate.
-        rates: a usual peak learning rate between a third of it and three times it.
+        rates: peak learning rates: about 1/3, 1, 3 and 10 times a usual one. Runs this short are still better at the
+            third than at the second, and a rule that lengthens the steps can do harm only beyond the best rate.
         batch: samples of a global batch.
         num_steps: of a run.
     """
 
     make: Callable[[int, int], Problem]
     optimizer: Callable[[Iterable[nn.Parameter], float], torch.optim.Optimizer]
-    rates: tuple[float, float, float]
+    rates: tuple[float, ...]
     batch: int = 36
     num_steps: int = 400
 
@@ -117,9 +118,9 @@ _SGD = functools.partial(torch.optim.SGD, momentum=0.9)
 _LORA = functools.partial(genres, has_adapters=True)
 
 TASKS = {
-    "full": Task(make=genres, optimizer=_ADAM, rates=(1e-4, 3e-4, 1e-3), batch=18, num_steps=96),
-    "lora": Task(make=_LORA, optimizer=_ADAM, rates=(1e-3, 3e-3, 1e-2), batch=18, num_steps=96),
-    "flights": Task(make=flights, optimizer=_ADAM, rates=(7e-3, 2e-2, 6e-2), batch=2048, num_steps=256),
-    "mnist": Task(make=mnist, optimizer=_SGD, rates=(0.017, 0.05, 0.15)),
-    "shakespeare": Task(make=shakespeare, optimizer=_ADAM, rates=(1e-3, 3e-3, 1e-2), batch=18, num_steps=320),
+    "full": Task(make=genres, optimizer=_ADAM, rates=(1e-4, 3e-4, 1e-3, 3e-3), batch=18, num_steps=96),
+    "lora": Task(make=_LORA, optimizer=_ADAM, rates=(1e-3, 3e-3, 1e-2, 3e-2), batch=18, num_steps=96),
+    "flights": Task(make=flights, optimizer=_ADAM, rates=(7e-3, 2e-2, 6e-2, 0.2), batch=2048, num_steps=256),
+    "mnist": Task(make=mnist, optimizer=_SGD, rates=(0.017, 0.05, 0.15, 0.45)),
+    "shakespeare": Task(make=shakespeare, optimizer=_ADAM, rates=(1e-3, 3e-3, 1e-2, 3e-2), batch=18, num_steps=320),
 }
