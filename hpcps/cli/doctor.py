@@ -213,9 +213,9 @@ def _collect_together(
     """Measure the links and clocks between hosts, and gather the facts of all ranks. Collective: all ranks."""
     import msgspec
 
+    from hpcps.comm.start import survey_hosts
     from hpcps.launch.health import RankHealth
     from hpcps.launch.probes import PREFIX, nearest_existing, try_folders
-    from hpcps.transport.survey import survey_hosts
     from hpcps.transport.world import gather_texts
 
     survey = survey_hosts(world)

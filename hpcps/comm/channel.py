@@ -24,6 +24,7 @@ from hpcps.core.cluster import HostLink
 from hpcps.errors import ChannelError
 from hpcps.exchange.endpoint import Endpoint
 from hpcps.exchange.ring import Ring
+from hpcps.policy.chunk_placement import HostRates
 from hpcps.transport.base import Array, Bytes, Message, Transport
 from hpcps.transport.chunking import PacedQueue
 from hpcps.transport.link import LinkMeter, LinkUse
@@ -69,6 +70,8 @@ class Channel(Inbox):
     Attributes:
         exchange: this rank's endpoint of the two-hop gradient exchange.
         links: how each host reaches the first server, as measured at start-up; empty within one process.
+        rates: the link and the rack of each host by name, from the same measurement; empty on one host.
+        survey_s: how long that took.
         put_targets: world ranks of the servers to which this worker pushes one-sided.
         why_no_windows: why one-sided pushes are unavailable; empty if the job has RMA windows.
     """
@@ -88,6 +91,8 @@ class Channel(Inbox):
         self.counters = Counters()
         self.exchange = Endpoint(transport, timeline=self.timeline)
         self.links: tuple[HostLink, ...] = ()
+        self.rates: dict[str, HostRates] = {}
+        self.survey_s = 0.0
         self.put_targets: frozenset[int] = frozenset()
         self.why_no_windows = "all ranks are threads of one process"
         self._workers = tuple(workers)
@@ -141,7 +146,7 @@ class Channel(Inbox):
             while self._inbox:
                 self._put_into_inbox(self._inbox.popleft())
 
-        self._run(partial(self.transport.drain, discard_messages), "all ranks to end", deadline_s=math.inf)
+        self.run(partial(self.transport.drain, discard_messages), "all ranks to end", deadline_s=math.inf)
         self.transport.close()
 
     def abort(self, code: int) -> None:
@@ -162,7 +167,7 @@ class Channel(Inbox):
             self._join(next(group for group in groups if self.rank in group))
             self.transport.regroup(groups, done)
 
-        self._run(regroup, "the other workers to regroup")
+        self.run(regroup, "the other workers to regroup")
 
     def allreduce(self, buffer: Array, *, everyone: bool = False) -> RequestHandle:
         """Sum floats in place: a small buffer over the group, or one of any size over all workers.
@@ -292,7 +297,7 @@ class Channel(Inbox):
             self.transport.call(partial(start, buffer, partial(self.finish, handle)))
         return handle
 
-    def _run(self, start: Callable[[Callable[[], None]], None], what: str, *, deadline_s: float | None = None) -> None:
+    def run(self, start: Callable[[Callable[[], None]], None], what: str, *, deadline_s: float | None = None) -> None:
         """Start an operation on the progress thread, and wait until it calls back."""
         handle = RequestHandle()
         self.transport.call(partial(start, partial(self.finish, handle)))

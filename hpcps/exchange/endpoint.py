@@ -6,7 +6,7 @@ Servers need nothing else: their progress thread serves requests and sums chunks
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TypeAlias
 
@@ -21,7 +21,7 @@ from hpcps.exchange.plan import ExchangePlan
 from hpcps.exchange.wire import AGGREGATOR_HOP, RELAY_HOP, Wire
 from hpcps.transport.base import NO_BYTES, Bytes, Message, Transport
 from hpcps.transport.probe import Bandwidth, LinkProbe, flood
-from hpcps.transport.tags import Stream, Tag
+from hpcps.transport.tags import Tag
 from hpcps.transport.timeline import Timeline
 
 __all__ = ["Endpoint", "GetResiduals", "Install", "Measure", "Request", "SetResiduals"]
@@ -34,9 +34,9 @@ class Install(msgspec.Struct, frozen=True, tag=True):
 
 
 class Measure(msgspec.Struct, frozen=True, tag=True):
-    """Request the bytes per second, as a float64, that the rank receives from these senders at once."""
+    """Request the `Bandwidth`, as MessagePack, that the rank receives from these senders at once."""
 
-    senders: tuple[int, ...]
+    senders: Sequence[int]
     piece_bytes: int
     seconds: float
 
@@ -110,13 +110,7 @@ class Endpoint:
         if isinstance(message, _Response):
             self._waiting.pop(number)(body)
         elif isinstance(message, _Flood):
-            flood(
-                self._transport,
-                incoming.source,
-                Stream.PROBE,
-                piece_bytes=message.piece_bytes,
-                seconds=message.seconds,
-            )
+            flood(self._transport, incoming.source, piece_bytes=message.piece_bytes, seconds=message.seconds)
         else:
             self._serve(message, body, partial(self._send, incoming.source, number, _Response()))
 
@@ -139,12 +133,12 @@ class Endpoint:
 
     def _measure(self, request: Measure, respond: _Respond) -> None:
         def done(link: Bandwidth) -> None:
-            respond(np.array([link.bytes_per_s], np.float64).view(np.uint8))
+            respond(np.frombuffer(msgspec.msgpack.encode(link), np.uint8))
 
         if stated := self._transport.declared_bytes_per_s(request.senders):
             done(Bandwidth(stated))
             return
         size = request.piece_bytes
-        LinkProbe(self._transport, request.senders, Stream.PROBE, piece_bytes=size, seconds=request.seconds, done=done)
+        LinkProbe(self._transport, request.senders, piece_bytes=size, seconds=request.seconds, done=done)
         for sender in request.senders:
             self._send(sender, 0, _Flood(size, request.seconds))

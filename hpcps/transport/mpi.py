@@ -6,7 +6,7 @@ import os
 import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 from mpi4py import MPI
@@ -20,7 +20,6 @@ from hpcps.transport.in_order import InOrder
 from hpcps.transport.intra_node import find_intra_node
 from hpcps.transport.link import EmulatedLink
 from hpcps.transport.messages import Messenger
-from hpcps.transport.network import measure_links
 from hpcps.transport.progress_thread import Backoff, ProgressThread
 from hpcps.transport.requests import Requests
 from hpcps.transport.script_world import all_ranks
@@ -33,6 +32,8 @@ from hpcps.transport.windows import Windows, open_windows
 from hpcps.transport.world import World, gather_values
 
 __all__ = ["MpiTransport"]
+
+_T = TypeVar("_T")
 
 _STOP_S = 10.0
 """Time allowed for the progress thread to stop."""
@@ -48,40 +49,27 @@ _REMIND_S = 0.002
 class MpiTransport(Transport):
     """The transport endpoint of this rank. Collective: all ranks construct it, with the same arguments.
 
-    It finds the ranks that share memory, measures the links, and creates the RMA windows.
+    It finds the ranks that share memory, and creates the RMA windows. The links are probed until `begin_job`.
 
     Args:
         world: the opened world.
         workers: world ranks of the workers.
         settings: the ``comm`` settings.
-        link_bytes_per_s: emulated bandwidth of each worker, per direction; 0 disables emulation.
-        is_probe: measure the links long enough to estimate the error.
 
     Attributes:
-        links: how each host reaches the first server.
         why_no_windows: why one-sided pushes are unavailable; empty if the job has RMA windows.
 
     Raises:
         ChannelError: one-sided pushes are requested, but RMA windows are unavailable.
     """
 
-    def __init__(
-        self, world: World, workers: Sequence[int], settings: CommConfig, *, link_bytes_per_s: float, is_probe: bool
-    ) -> None:
+    def __init__(self, world: World, workers: Sequence[int], settings: CommConfig) -> None:
         super().__init__(world.rank)
         self._world = world
         self._memory = memory = SharedMemory()
         self._wakeup = wakeup = WakeupPipe()
         pipes = find_intra_node(world, memory, wakeup.write_fd) if settings.mode != "messages" else {}
-        first_server = min(set(range(world.size)) - set(workers))
-        self.links = measure_links(world, first_server, shares_memory=bool(pipes), is_precise=is_probe)
-        # Local peers notify this rank of every arrival, and the kernel does for other hosts, unless the network
-        # bypasses it or the MPI library has no event loops.
-        num_other_hosts = len(world.host_leaders) - 1
-        by_kernel = sum(bool(link.interface) for link in self.links) == num_other_hosts and bool(world.event_loops)
-        has_wakeups = len(pipes) == len(world.local_ranks) - 1 and (by_kernel or num_other_hosts == 0)
-        wakeup.add(world.event_loops if has_wakeups else ())
-        self._backoff = Backoff(settings.poll_max_s, has_wakeups=has_wakeups)
+        self._backoff = Backoff(settings.poll_max_s)
         self._memory_ids = gather_values(world.control, min([world.rank, *pipes]), int)
         spans_hosts = len(set(self._memory_ids)) > 1
         windows = _why_no_windows(settings.mode, spans_hosts=spans_hosts) or open_windows(world, workers)
@@ -90,9 +78,8 @@ class MpiTransport(Transport):
             raise ChannelError(f"cannot accept comm.mode=rma: {windows}; use --comm-mode auto", rank=world.rank)
         self._local_peers = peers = PeerWakeups(pipes)
         self._is_built_for_devices = is_built_for_devices()
-        self._is_throttled = link_bytes_per_s > 0 and world.rank in workers
-        if link_bytes_per_s:
-            self.link = EmulatedLink(link_bytes_per_s, up=InOrder(self).call, down=InOrder(self).call)
+        self._is_worker = world.rank in workers
+        self._is_throttled = self._has_job = False
         # Open MPI accepts device memory only in blocking reductions
         self.may_reduce_on_device = not world.library.startswith("Open MPI")
         self._requests = requests = Requests()
@@ -110,6 +97,35 @@ class MpiTransport(Transport):
     def start(self, *, is_awaited: Callable[[], bool], on_error: Callable[[BaseException], None]) -> None:
         self._is_awaited = is_awaited
         self._progress.start(on_error)
+
+    def share_first(self, own: _T | None, kind: type[_T], found: list[_T], done: Done) -> None:
+        """Append the value of rank 0 to ``found``, and serve requests until then. Collective: all ranks."""
+
+        def gather() -> None:
+            values = [own] if self.rank == 0 else []
+            found.extend(gather_values(self._world.control, values, list[kind])[0])  # type: ignore[valid-type, arg-type]
+            done()
+
+        self.call(gather, when=self._world.control.Ibarrier().Test)
+
+    def begin_job(self, *, is_by_kernel: bool, link_bytes_per_s: float) -> None:
+        """End the probes of the links. Main thread.
+
+        Args:
+            is_by_kernel: no traffic between hosts bypasses the kernel.
+            link_bytes_per_s: emulated bandwidth of each worker, per direction; 0 disables emulation.
+        """
+        # Local peers notify this rank of every arrival, and the kernel does for other hosts, unless the network
+        # bypasses it or the MPI library has no event loops.
+        world = self._world
+        hears_others = len(world.host_leaders) == 1 or (is_by_kernel and bool(world.event_loops))
+        if hears_others and len(self._local_peers.ranks) == len(world.local_ranks) - 1:
+            self._wakeup.add(world.event_loops)
+            self._backoff.has_wakeups = True
+        if link_bytes_per_s:
+            self.link = EmulatedLink(link_bytes_per_s, up=InOrder(self).call, down=InOrder(self).call)
+            self._is_throttled = self._is_worker
+        self._has_job = True
 
     def host_of(self, rank: int) -> str:
         return self._world.ranks[rank].host
@@ -235,8 +251,8 @@ class MpiTransport(Transport):
         if progressed:
             self._backoff.reset()
             self._progressed_s = now_s
-        elif self._is_urgent() and now_s < self._progressed_s + _URGENT_S:
-            os.sched_yield()
+        elif not self._has_job or (self._is_urgent() and now_s < self._progressed_s + _URGENT_S):
+            os.sched_yield()  # before the job nothing else needs the core, and sleep would slow the probes
         else:
             if self._streams.local and now_s > self._reminded_s + _REMIND_S:
                 # Without single-copy transfers, a write within a host advances only while both ends poll.

@@ -102,9 +102,12 @@ class Backoff:
     def __init__(self, longest_s: float, *, has_wakeups: bool = False) -> None:
         self._longest_s = longest_s
         self.has_wakeups = has_wakeups
-        self._free_polls = 0 if has_wakeups else _FREE_POLLS
         self._polls = 0
         self._sleep_s = _FIRST_S
+
+    @property
+    def _free_polls(self) -> int:
+        return 0 if self.has_wakeups else _FREE_POLLS
 
     def reset(self) -> None:
         """Record a poll that made progress."""

@@ -14,7 +14,7 @@ import socket
 import struct
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
@@ -108,6 +108,10 @@ class World:
     def local_ranks(self) -> list[int]:
         """The ranks with this rank's host name, including itself."""
         return [rank for rank, facts in enumerate(self.ranks) if facts.host == self.ranks[self.rank].host]
+
+    def duplicate(self) -> World:
+        """Return the same world with new communicators, for one more channel. Collective: all ranks."""
+        return replace(self, control=self.control.Dup(), data=self.data.Dup())
 
     def abort(self, code: int) -> None:
         """Terminate all ranks of the job with an exit code. No other thread may be calling MPI."""

@@ -60,7 +60,7 @@ class ExchangeControl:
 
     def __init__(self, client: WorkerClient, memory_of: Callable[[int], int], *, use: ExchangeUse) -> None:
         self._client = client
-        self._ask = client.links.ask
+        self._ask = client.links.probes.ask
         self._use = use
         self._is_pushed = use.is_followed_by_pushes(client)
         self._library = ""

@@ -23,10 +23,10 @@ MAY_IMPORT = {
     "compression": "kernels policy",
     "protocol": "kernels compression.accumulator",
     "exchange": "kernels policy transport compression",
-    "comm": "transport telemetry.event_log protocol exchange",
+    "comm": "policy transport telemetry.event_log protocol exchange",
     "coordinator": "policy telemetry compression.rules protocol comm.channel comm.tracing",
-    "worker": "kernels policy transport.base transport.link transport.probe telemetry compression protocol exchange"
-    " comm.channel comm.tracing",
+    "worker": "kernels policy transport.base transport.link telemetry compression protocol exchange"
+    " comm.channel comm.link_probes comm.tracing",
     "server": "kernels policy telemetry compression protocol comm.channel comm.tracing coordinator.service"
     " coordinator.progress_meter",
     "torch.nested": "",
@@ -86,7 +86,7 @@ LIBRARIES = {
     "cupy": "kernels.gpu",
     "numpy": "policy kernels transport files protocol exchange comm compression telemetry worker server torch"
     " checkpoint embedding demo ddp forecast coordinator",
-    "msgspec": "core transport protocol exchange telemetry worker server checkpoint embedding runtime cli"
+    "msgspec": "core transport comm protocol exchange telemetry worker server checkpoint embedding runtime cli"
     " coordinator torch ddp",
     "safetensors": "checkpoint.export_file",
     "threadpoolctl": "torch.device.devices",

@@ -14,7 +14,7 @@ BUDGETS = {
     ".": 80,
     "checkpoint": 4030,
     "cli": 2925,
-    "comm": 480,
+    "comm": 641,
     "compression": 380,
     "coordinator": 2060,
     "core": 2110,
@@ -33,8 +33,8 @@ BUDGETS = {
     "server": 1484,
     "telemetry": 2052,
     "torch": 11876,
-    "transport": 1920,
-    "worker": 4155,
+    "transport": 1818,
+    "worker": 4094,
 }
 """By folder of hpcps/; "." stands for the files at its top."""
 SLACK = 150

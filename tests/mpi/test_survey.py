@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import itertools
-from collections import Counter
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 from mpi_ranks import Ranks, free_world
 
-from hpcps.transport.network import carrier, probe_pairs
-from hpcps.transport.survey import HostSurvey, _rounds, survey_hosts
+from hpcps.comm.channel import Channel
+from hpcps.comm.link_probes import LinkProbes
+from hpcps.comm.start import HostSurvey, _rounds, survey_hosts
+from hpcps.core.cluster import HostLink
+from hpcps.exchange.planner import Topology
+from hpcps.transport.probe import carrier
 from hpcps.transport.world import open_world
+from hpcps.worker.link_survey import LinkSurvey
 
 
 @pytest.mark.slow
@@ -36,13 +41,21 @@ def test_each_pair_of_hosts_is_measured(ranks: Ranks, ranks_a_host: int) -> None
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("num_hosts", [0, 1, 8, 9, 10, 251])
-def test_every_host_is_probed_once_and_few_take_turns(num_hosts: int) -> None:
-    pairs = probe_pairs(range(1, num_hosts + 1), 0)
-    assert sorted(sender for sender, _ in pairs) == list(range(1, num_hosts + 1))
-    turns = Counter(rank for pair in pairs for rank in pair)
-    assert turns.pop(0, 0) <= 8
-    assert all(count <= 2 for count in turns.values())
+@pytest.mark.mpi(min_size=3)
+def test_a_job_measures_its_links_once(ranks: Ranks, monkeypatch: pytest.MonkeyPatch) -> None:
+    roles = ranks.roles(1)
+
+    def body(channel: Channel) -> tuple[HostLink, ...]:
+        monkeypatch.setattr(LinkProbes, "survey", None)
+        links = LinkSurvey(channel, SimpleNamespace(wait=None), report=print)
+        hosts = [channel.transport.host_of(rank) for rank in roles.workers]
+        found = links.rates(Topology(nodes=tuple((rank,) for rank in roles.workers), servers=()), reports=False)
+        assert [each.link_bytes_per_s for each in found] == [channel.rates[host].link_bytes_per_s for host in hosts]
+        return channel.links
+
+    first, *others = ranks.gather(ranks.play("auto", 1, body, hosts=ranks.size))
+    assert all(each == first for each in others)
+    assert [link.bytes_per_s > 0 for link in first] == [False] + [True] * len(others)
 
 
 @pytest.mark.mpi(min_size=1)
@@ -57,8 +70,8 @@ def test_the_interface_of_a_link_is_one_with_an_address() -> None:
 @pytest.mark.parametrize("num_hosts", [2, 6, 7, 32])
 def test_all_hosts_meet_and_send_and_none_has_two_partners_at_once(num_hosts: int) -> None:
     ranks = range(0, 2 * num_hosts, 2)
-    rounds = _rounds(ranks)
+    rounds = [[(sender, receiver) for receiver, (sender,) in each.items()] for each in _rounds(ranks)]
     pairs = [pair for each in rounds for pair in each]
     assert {tuple(sorted(pair)) for pair in pairs} == set(itertools.combinations(ranks, 2))
-    assert {sender for sender, _ in pairs} == set(ranks)
+    assert {sender for sender, _ in pairs} == {receiver for _, receiver in pairs} == set(ranks)
     assert all(len(set(itertools.chain(*each))) == 2 * len(each) for each in rounds)

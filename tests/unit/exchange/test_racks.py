@@ -92,7 +92,7 @@ def test_a_resumed_run_has_the_bits_of_the_run_that_saved_it(tmp_path: Path, mon
     assert int(first.name.partition("-")[2]) < 10
     for path in later:
         path.rename(path.with_name(f"later-{path.name}"))
-    monkeypatch.setattr("hpcps.worker.link_survey.find_racks", lambda *_: [])
+    monkeypatch.setattr("hpcps.comm.link_probes.find_racks", lambda *_: [])
     torch.testing.assert_close(in_racks(worker, "a host each", config).results, whole, rtol=0, atol=0)
 
 

@@ -8,7 +8,6 @@ from types import SimpleNamespace
 import pytest
 
 from hpcps.transport import probe
-from hpcps.transport.tags import Stream
 
 PIECE_BYTES = 1_000_000
 SENDERS = [1, 2, 3]
@@ -20,9 +19,7 @@ def measure(monkeypatch: pytest.MonkeyPatch, arrivals_s: list[float]) -> float:
     reads = deque()
     results = []
     transport = SimpleNamespace(read=lambda rank, stream, buffer, done: reads.append(done), cancel_reads=lambda _: None)
-    probe.LinkProbe(
-        transport, SENDERS, Stream.PROBE, piece_bytes=PIECE_BYTES, seconds=probe.PROBE_S, done=results.append
-    )
+    probe.LinkProbe(transport, SENDERS, piece_bytes=PIECE_BYTES, seconds=probe.PROBE_S, done=results.append)
     for at_s in arrivals_s:
         clock.monotonic = lambda at_s=at_s: at_s
         reads.popleft()(PIECE_BYTES)
