@@ -209,7 +209,9 @@ class Coordinator:
         notice = EarlyExit(loader=report.loader, epoch=report.epoch, leaver=report.rank, num_batches=report.done)
         for grouping in pass_.groupings:
             group = grouping.group_of(report.rank)
-            if report.done < pass_.exits.get((grouping.generation, group.index), STREAM_SAMPLES):
+            if not report.is_compared and report.done < pass_.exits.get(
+                (grouping.generation, group.index), STREAM_SAMPLES
+            ):
                 pass_.exits[grouping.generation, group.index] = report.done
                 self._responses += [(rank, notice) for rank in group.workers if rank != report.rank]
 

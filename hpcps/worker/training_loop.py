@@ -231,12 +231,13 @@ class TrainingLoop:
         self.stepper.enter_group()
         return True
 
-    def end_epoch(self, epoch: Epoch) -> None:
+    def end_epoch(self, epoch: Epoch, *, is_exhausted: bool = False) -> None:
         """End an epoch, and adopt the regroupings that the script did not reach: the other workers wait for that."""
         if epoch in self._epochs:
             if epoch.exited or epoch.end is None or epoch.num_yielded < epoch.num_published:
                 done = 0 if epoch.peeked else max(1, epoch.num_yielded)
-                self._report(epoch, index=epoch.num_assigned, done=done, leaves=True)
+                is_compared = is_exhausted and epoch.has_sent_length
+                self._report(epoch, index=epoch.num_assigned, done=done, leaves=True, is_compared=is_compared)
                 self._wait(epoch, lambda: epoch.end is not None)
             epoch.num_assigned = epoch.num_published
             self._epochs.remove(epoch)

@@ -71,7 +71,7 @@ class EpochRunner:
             self._loop.exit_loop(epoch)
             raise
         self._announce(None)
-        self._loop.end_epoch(epoch)
+        self._loop.end_epoch(epoch, is_exhausted=True)
 
     def _hooks(self) -> Sequence[StepHooks]:
         steps = self._loop.stepper
