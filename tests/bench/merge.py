@@ -130,9 +130,9 @@ def merge_seconds(floor: float) -> float:
 
 
 def train_missing(args: argparse.Namespace, runs: dict[str, dict], store: Store) -> None:
-    """Add the runs that are not yet in ``runs``, the highest rates first, until the time is over."""
+    """Add the runs that are not yet in ``runs``, until the time is over."""
     began_s = time.monotonic()
-    for level, name, seed in itertools.product(reversed(range(len(LEVELS))), args.tasks, SEEDS):
+    for level, name, seed in itertools.product(map(LEVELS.index, args.rates), args.tasks, SEEDS):
         task, problem = TASKS[name], None
         for contestant in args.contestants:
             key = f"{name}_{task.rates[level]:g} {seed} {contestant}"
@@ -169,6 +169,7 @@ def judge(args: argparse.Namespace, runs: dict[str, dict], store: Store) -> list
 def main() -> None:
     parser = argparse.ArgumentParser(description="Compare merge.floor with the plain mean and with sync mode.")
     parser.add_argument("--tasks", nargs="*", choices=TASKS, default=list(TASKS), help="none: only time the server")
+    parser.add_argument("--rates", nargs="+", choices=LEVELS, default=LEVELS[::-1], help="to train at, in this order")
     parser.add_argument("--contestants", nargs="+", choices=CONTESTANTS, default=list(CONTESTANTS))
     parser.add_argument("--seconds", type=float, default=math.inf, help="start no further training after this time")
     parser.add_argument("--timings", type=int, default=3, help="of the server")
