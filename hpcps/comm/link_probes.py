@@ -7,6 +7,7 @@ number. `find_racks` then looks for shared uplinks, and the links of each rack a
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -16,7 +17,7 @@ import numpy as np
 
 from hpcps.comm.channel import Bytes, Channel, RequestHandle
 from hpcps.core.units import KiB, MiB
-from hpcps.exchange.endpoint import Measure, Request
+from hpcps.exchange.endpoint import Measure, ReadClock, Request
 from hpcps.policy.chunk_placement import HostRates
 from hpcps.policy.racks import Rack, find_racks
 from hpcps.policy.routing import even_rates
@@ -26,6 +27,7 @@ from hpcps.transport.probe import PROBE_S, Bandwidth
 __all__ = ["LinkProbes", "host_rates"]
 
 PROBE_SENDERS = 4
+_NUM_PINGS = 8
 _PILOT_S = 0.01
 _FIRST_PIECE_BYTES = 64 * KiB
 _MIN_PIECE_BYTES = 8 * KiB
@@ -87,6 +89,16 @@ class LinkProbes:
         """Measure, all at once, what each rank receives from its concurrent senders; by default in fitting pieces."""
         sizes = dict.fromkeys(senders, piece_bytes) if piece_bytes else self._pilot(senders)
         return self._probe({rank: Measure(senders[rank][:PROBE_SENDERS], sizes[rank], self._seconds) for rank in sizes})
+
+    def clocks_ahead_s(self, ranks: Sequence[int]) -> list[float]:
+        """Return how far the clocks of some ranks are ahead of this one's, by the fastest of a few round trips."""
+        trips = []
+        for _ in range(_NUM_PINGS):
+            sent_s = time.time()
+            clocks = np.concatenate(self.ask([(rank, ReadClock(), NO_BYTES) for rank in ranks])).view(np.float64)
+            took_s = time.time() - sent_s
+            trips.append((took_s, (clocks - sent_s - took_s / 2).tolist()))
+        return list(min(trips)[1])
 
     def _piece_bytes(self, hosts: Sequence[int]) -> int:
         """The pieces of the slowest link. Larger ones from a slow sender would reach a fast host in bursts."""

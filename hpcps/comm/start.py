@@ -18,7 +18,6 @@ from hpcps.comm.link_probes import LinkProbes, host_rates
 from hpcps.core.cluster import HostLink
 from hpcps.core.config import CommConfig
 from hpcps.policy.racks import Rack
-from hpcps.transport.clocks import clock_ahead_s
 from hpcps.transport.mpi import MpiTransport
 from hpcps.transport.probe import PROBE_S, Bandwidth
 from hpcps.transport.world import World
@@ -87,20 +86,21 @@ def survey_hosts(world: World) -> HostSurvey:
     hosts = list(world.host_leaders.values())
     if len(hosts) == 1:
         return HostSurvey()
-    found = HostSurvey(clock_ahead_s=clock_ahead_s(world))
     arguments = world.duplicate(), range(1, world.size), CommConfig(mode="messages")
     transport = MpiTransport(*arguments)
     channel = _channel(transport, *arguments)
-    own = []
-    for senders in _rounds(hosts) if world.rank == 0 else ():
-        own += [(senders[to][0], to, link) for to, link in LinkProbes(channel).receive(senders).items()]
-    for sender, receiver, link in _share(channel, transport, own, list[tuple[int, int, Bandwidth]]):
-        if receiver == world.rank:
-            found.interface = link.interface
-        if sender == world.rank:
-            found.rates[world.ranks[receiver].host] = link.bytes_per_s
+    found = {}
+    if world.rank == 0:
+        probes = LinkProbes(channel)
+        aheads_s = probes.clocks_ahead_s(hosts)
+        found = {rank: HostSurvey(clock_ahead_s=each - aheads_s[0]) for rank, each in zip(hosts, aheads_s, strict=True)}
+        for senders in _rounds(hosts):
+            for receiver, link in probes.receive(senders).items():
+                found[receiver].interface = link.interface
+                found[senders[receiver][0]].rates[world.ranks[receiver].host] = link.bytes_per_s
+    found = _share(channel, transport, found, dict[int, HostSurvey])
     channel.close()
-    return found
+    return found.get(world.rank, HostSurvey())
 
 
 def _channel(transport: MpiTransport, world: World, workers: Sequence[int], settings: CommConfig) -> Channel:

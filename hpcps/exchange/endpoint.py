@@ -6,6 +6,7 @@ Servers need nothing else: their progress thread serves requests and sums chunks
 from __future__ import annotations
 
 import itertools
+import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TypeAlias
@@ -24,7 +25,7 @@ from hpcps.transport.probe import Bandwidth, LinkProbe, flood
 from hpcps.transport.tags import Tag
 from hpcps.transport.timeline import Timeline
 
-__all__ = ["Endpoint", "GetResiduals", "Install", "Measure", "Request", "SetResiduals"]
+__all__ = ["Endpoint", "GetResiduals", "Install", "Measure", "ReadClock", "Request", "SetResiduals"]
 
 
 class Install(msgspec.Struct, frozen=True, tag=True):
@@ -39,6 +40,10 @@ class Measure(msgspec.Struct, frozen=True, tag=True):
     senders: Sequence[int]
     piece_bytes: int
     seconds: float
+
+
+class ReadClock(msgspec.Struct, frozen=True, tag=True):
+    """Request the rank's wall clock, as a float64."""
 
 
 class GetResiduals(msgspec.Struct, frozen=True, tag=True):
@@ -64,7 +69,7 @@ class _Response(msgspec.Struct, frozen=True, tag=True):
     """The response to a request; the message body is the result."""
 
 
-Request: TypeAlias = Install | Measure | GetResiduals | SetResiduals
+Request: TypeAlias = Install | Measure | ReadClock | GetResiduals | SetResiduals
 _Respond: TypeAlias = Callable[[Bytes], None]
 _DECODER = msgspec.msgpack.Decoder(tuple[int, Request | _Flood | _Response])
 
@@ -128,6 +133,8 @@ class Endpoint:
             case SetResiduals(segment, of_relay):
                 (self._relay if of_relay else self._sums).set_residuals(segment, body)
                 respond(NO_BYTES)
+            case ReadClock():
+                respond(np.array([time.time()]).view(np.uint8))
             case Measure():
                 self._measure(request, respond)
 

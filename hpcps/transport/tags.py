@@ -16,8 +16,6 @@ class Tag(enum.IntEnum):
     BULK = 13
     RELEASE = 16
     """The numbers of the messages whose bodies the receiver has released."""
-    CLOCK = 17
-    """A comparison of clocks, before messaging starts."""
     REQUEST = 18
     """A request to the two-hop exchange of a rank, or its response."""
     PROGRESS = 19

@@ -242,7 +242,7 @@ def gather_values(comm: MPI.Comm, value: _T, kind: type[_T]) -> list[_T]:
     """All-gather one value of type ``kind`` per rank, without pickling."""
     # json, unlike msgspec.json, accepts the surrogate escapes of paths that are not UTF-8
     texts = gather_texts(comm, json.dumps(msgspec.to_builtins(value)))
-    return [msgspec.convert(json.loads(text), kind) for text in texts]
+    return [msgspec.convert(json.loads(text), kind, str_keys=True) for text in texts]
 
 
 def gather_texts(comm: MPI.Comm, text: str) -> list[str]:

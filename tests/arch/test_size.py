@@ -14,7 +14,7 @@ BUDGETS = {
     ".": 80,
     "checkpoint": 4030,
     "cli": 2925,
-    "comm": 641,
+    "comm": 651,
     "compression": 380,
     "coordinator": 2060,
     "core": 2110,
@@ -33,7 +33,7 @@ BUDGETS = {
     "server": 1484,
     "telemetry": 2052,
     "torch": 11876,
-    "transport": 1818,
+    "transport": 1780,
     "worker": 4094,
 }
 """By folder of hpcps/; "." stands for the files at its top."""
