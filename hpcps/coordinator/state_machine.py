@@ -209,10 +209,9 @@ class Coordinator:
         notice = EarlyExit(loader=report.loader, epoch=report.epoch, leaver=report.rank, num_batches=report.done)
         for grouping in pass_.groupings:
             group = grouping.group_of(report.rank)
-            if not report.is_compared and report.done < pass_.exits.get(
-                (grouping.generation, group.index), STREAM_SAMPLES
-            ):
-                pass_.exits[grouping.generation, group.index] = report.done
+            place = grouping.generation, group.index
+            if not report.is_compared and report.done < pass_.exits.get(place, STREAM_SAMPLES):
+                pass_.exits[place] = report.done
                 self._responses += [(rank, notice) for rank in group.workers if rank != report.rank]
 
     def on_dropped(self, message: StepDropped) -> list[Response]:
