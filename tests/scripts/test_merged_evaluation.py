@@ -214,6 +214,31 @@ def test_all_workers_validate_the_same_moving_average():
     assert others == [first] * 3
 
 
+@pytest.mark.parametrize("size", [1, 2])
+def test_a_kept_average_with_batch_norm_reproduces_its_score(size):
+    def worker(job):
+        model = nn.Sequential(nn.Linear(6, 32), nn.BatchNorm1d(32), nn.Linear(32, 6), make_model()).double()
+        model[0].weight.data *= torch.logspace(-1, 1.5, 32)[:, None]  # so that the variances resemble no parameter
+        optimizer, train, test = prepare(job, model)
+        average = copy.deepcopy(model).eval().requires_grad_(False)
+        best = {}
+        job.checkpoint(best=best, average=average)
+        for _ in job.epochs(3):
+            for x, y in train:
+                step(model, optimizer, x, y)
+                for kept, now in zip(average.parameters(), model.parameters(), strict=True):
+                    kept.lerp_(now.detach(), 0.1)
+                for kept, now in zip(average.buffers(), model.buffers(), strict=True):
+                    kept.copy_(now)
+            if not best:
+                best.update(score=job.sum(score(average, test)), state=copy.deepcopy(average.state_dict()))
+        average.load_state_dict(best["state"])
+        return best["score"], score(average, [DATA.tensors])
+
+    for kept, reloaded in run_ranks(worker, num_workers=4, config=settings(sync_group_size=size)).results:
+        assert reloaded == pytest.approx(kept, rel=1e-12)
+
+
 def test_a_worker_that_evaluates_alone_is_named():
     def worker(job):
         model = make_model()

@@ -476,8 +476,8 @@ class Steps:
         self._metrics.miss_batch()
         if not self._warned_unused:
             logger.warning(
-                "the script computed no gradient for a batch, so that batch makes no update. A script that"
-                " prefetches is saved only between epochs"
+                "the script computed no gradient for a batch, so that batch makes no update. If it reads batches ahead"
+                " instead of skipping them, it is saved only between epochs"
             )
             self._warned_unused = True
 

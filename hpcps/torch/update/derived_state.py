@@ -2,7 +2,7 @@
 
     frozen parameters   if they were equal when the groups formed; an adapter may have been added to them since
     buffers             the same, if the members of each group agree on them, or they are copies of parameters
-    copies of the model those of ``torch/model/model_copies.py``, if every worker has them and has changed them
+    copies of the model those of ``torch/model/model_copies.py``, with their buffers, if every worker has changed them
     registered state    the same, also if it is no copy, but the members of each group agree on it
 
 They get the groups' weighted mean, which is right for whatever is linear in the parameters. Whole numbers, such as
@@ -79,6 +79,9 @@ class DerivedState:
         ]
         weights, names, found = zip(*self._gather(own), strict=True)
         chosen = [name for name in found[0] if self._is_derived([each.get(name) for each in found])]
+        if self._worker.config.data.buffers == "mean":  # a copy's BatchNorm statistics must fit its merged weights
+            owned = (name.removesuffix(".parameters") + ".buffers" for name in chosen if name.endswith(".parameters"))
+            chosen += [name for name in owned if name not in chosen and _are_alike([each.get(name) for each in found])]
         self._merge_tensors(self._choose_named(named, names) + [each for at in chosen for each in copies[at]], weights)
         for name, state in states.items():  # a state_dict may hold copies
             if state is not registered[name] and any(each.startswith(f"[{name!r}]") for each in chosen):
@@ -96,12 +99,12 @@ class DerivedState:
         return [form, digest, self._copies.resemble(tensors)]
 
     def _is_derived(self, found: Sequence[list[Any] | None]) -> bool:
-        if not all(found):
+        if not _are_alike(found):
             return False
-        forms, digests, are_copies = zip(*filter(None, found), strict=True)
+        _, digests, are_copies = zip(*filter(None, found), strict=True)
         agree = all(len({digests[index] for index in group}) == 1 for group in self._groups)
         is_shared = all(are_copies) or (agree and len(self._groups) < len(found))
-        return len(set(forms)) == 1 and len(set(digests)) > 1 and is_shared
+        return len(set(digests)) > 1 and is_shared
 
     def _merge_tensors(self, tensors: list[torch.Tensor], weights: Sequence[float]) -> None:
         if not tensors:
@@ -166,6 +169,11 @@ class DerivedState:
 def is_whole(tensor: torch.Tensor) -> bool:
     """Return whether all elements are whole numbers."""
     return not (tensor.is_complex() or (tensor.is_floating_point() and tensor.data.float().frac().any()))
+
+
+def _are_alike(found: Sequence[list[Any] | None]) -> bool:
+    """Whether all workers have changed tensors of one form, given what they describe."""
+    return all(found) and len({each[0] for each in found if each}) == 1
 
 
 def _digest(tensors: Sequence[torch.Tensor]) -> int:
