@@ -90,10 +90,10 @@ def read_tables(folder: Path) -> dict[str, Table]:
         "overhead": _overhead(Results(folder, "overhead")),
         "race": _race(race),
         "rows": _rows(race),
-        "full_memory": _full_memory(race),
         "converge": _converge(Results(folder, "converge")),
         "article": _article(Results(folder, "article"), Results(folder, "target")),
         "stale": _stale(Results(folder, "stale")),
+        "merge": _merge(Results(folder, "merge")),
         "recommender": _recommender(Results(folder, "recommender")),
         "mechanisms": _mechanisms(Results(folder, "mechanisms")),
         "loss": _host_loss(Results(folder, "loss")),
@@ -163,19 +163,16 @@ def _race(race: Results) -> Table:
 
 
 def _rows(race: Results) -> Table:
-    links = {"fast-net": "1 Gb/s", "mixed": "250 Mb/s"}
-    pairs = {"Rows of 50 KB, over tuned DDP": "ddp-tuned/script-50", "Rows of 200 KB, over DDP": "ddp/script-200"}
-    rows: list[Row] = [
-        [label, *(race.ratio(case, "step_s", pair) for pair in pairs.values())] for case, label in links.items()
+    cases = [
+        ("rows of 50 KB, 1 Gb/s", "tuned DDP", "fast-net", "ddp-tuned/script-50"),
+        ("rows of 50 KB, 250 Mb/s", "tuned DDP", "mixed", "ddp-tuned/script-50"),
+        ("rows of 200 KB, 1 Gb/s", "DDP", "fast-net", "ddp/script-200"),
+        ("rows of 200 KB, 250 Mb/s", "DDP", "mixed", "ddp/script-200"),
+        ("full memory, a native script with `micro_batch=2`", "DDP", "full-memory", "ddp/lossless"),
+        ("full memory, an unchanged `Trainer` script", "DDP", "full-memory", "ddp/trainer"),
     ]
-    arguments = f"--courses {','.join(links)} --contestants ddp,ddp-tuned,script-50,script-200"
-    return Table("race", arguments, ("Links", *pairs), rows)
-
-
-def _full_memory(race: Results) -> Table:
-    scripts = {"lossless": "a native script with `micro_batch=2`", "trainer": "an unchanged `Trainer` script"}
-    rows: list[Row] = [[label, race.ratio("full-memory", "step_s", f"ddp/{name}")] for name, label in scripts.items()]
-    return Table("race", "--courses full-memory", ("hpcps runs", "Speed-up over DDP"), rows)
+    rows: list[Row] = [[label, peer, race.ratio(case, "step_s", pair)] for label, peer, case, pair in cases]
+    return Table("race", "--courses fast-net,mixed,full-memory", ("Case", "Baseline", "Speed-up"), rows)
 
 
 def _seconds_rows(results: Results, contestants: Mapping[str, str], cases: Sequence[str]) -> list[Row]:
@@ -232,6 +229,28 @@ def _stale(stale: Results) -> Table:
     }
     rows = _seconds_rows(stale, contestants, [f"two-sites_{task}" for task in _TASKS])
     return Table("stale", "--courses two-racks,two-sites", ("Seconds to the loss", *_TASKS.values()), rows)
+
+
+def _merge(merge: Results) -> Table:
+    tasks = _TASKS | {"flights": "flight delays", "full": "full fine-tuning", "lora": "LoRA"}
+    contestants = {
+        "sync": "Sync mode",
+        "mean": "Two groups, plain mean",
+        "floor": "Two groups, floor",
+        "one-group": "One group, floor",
+    }
+    rows: list[Row] = [
+        [
+            f"{title}, {merge.cases[case].setup['rate']:g}",
+            *(merge.value(case, "loss", name, digits=3) for name in contestants),
+        ]
+        for task, title in tasks.items()
+        for level in ("low", "usual", "high", "highest")
+        if (case := f"{task}_{level}") in merge.cases
+    ]
+    seconds = [merge.value("server", "seconds", name, digits=1) for name in contestants]
+    rows.append(["a server's seconds for 100 million parameters", *seconds])
+    return Table("merge", "", ("Validation loss, by task and learning rate", *contestants.values()), rows)
 
 
 def _recommender(results: Results) -> Table:

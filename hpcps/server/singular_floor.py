@@ -10,6 +10,7 @@ X = U S V' the rule keeps the singular vectors, and raises each singular value t
 Both Q and sign(D) come from a Newton-Schulz iteration, which is several times faster than an SVD. It resolves singular
 values down to `_LEAST_FRAC` of the tile's norm. Smaller ones, such as rounding noise, are raised less and count less in
 the mean. Tiles make the cost linear in the parameters, and let a shard work on its own rows of a matrix.
+The result therefore depends on where shards begin. A row that two shards share keeps the plain mean.
 """
 
 from __future__ import annotations

@@ -108,7 +108,7 @@ BENCHMARKS = {
     ),
     "merge": Benchmark(
         "merge.py",
-        "final validation loss with merge.floor, against the plain mean and sync mode; 30 minutes (HPCPS_DATA)",
+        "final validation loss with merge.floor, against the plain mean and sync mode; 40 minutes (HPCPS_DATA)",
         one_thread=True,
     ),
     "diagnosis": Benchmark(

@@ -22,7 +22,7 @@ NUM_VALIDATION_FILMS = 1000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Task:
-    """Sized so that all runs together take one core about half an hour.
+    """Sized so that all runs together take one core about 40 minutes.
 
     Args:
         make: the problem, given a seed and the number of training samples.

@@ -49,7 +49,7 @@ def test_race(bench: Bench, tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
     arguments = "--courses full-memory --contestants ddp,trainer,ddp --store"
     texts = bench(f"race {arguments}", run_once=lambda *_: Result(step_s=next(steps_s), peak_bytes=3, loss=math.nan))
-    assert "`Trainer` script | 0.75 (0.50 to 0.83) |" in texts["full_memory"]
+    assert "`Trainer` script | DDP | 0.75 (0.50 to 0.83) |" in texts["rows"]
     runs = read_cases(tmp_path / "race.json")["full-memory"].runs
     assert [run.values for run in runs] == [{"step_s": step_s, "peak_bytes": 3} for step_s in range(1, 7)]
     assert runs[0].origin.command == f"make bench ONLY=race ARGS='{arguments}'"
