@@ -341,7 +341,7 @@ def _refuse(tensor: _Guarded, name: str) -> NoReturn:
         )
     raise ConfigError(
         f"cannot use the weight of {tensor.facts.title} in {name}: it is a placeholder, and the rows are on the"
-        " servers; read them with table.rows(ids) or model.state_dict(), set them with from_pretrained or"
+        " servers; read them with table.rows(ids) or model.state_dict(), set them with std=, from_pretrained or"
         " load_state_dict, average them with torch.optim.swa_utils.AveragedModel, or keep a torch.nn.Embedding on the"
         " workers. A loop over all parameters can skip those whose numel() is 0. An initializer must give zeros, or"
         " normal or uniform values around 0, to a table without initial rows, before the DistributedOptimizer is"
