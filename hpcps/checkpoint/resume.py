@@ -26,7 +26,7 @@ from hpcps.core.layout import Route, TensorSpec
 from hpcps.core.units import counted
 from hpcps.errors import ConfigError, StorageError
 from hpcps.protocol.control_base import ControlMessage
-from hpcps.protocol.layout_wire import tensors_from_json, to_json
+from hpcps.protocol.layout_wire import stored_tensors, tensors_from_json, to_json
 from hpcps.protocol.update_rule import RuleSpec
 from hpcps.server.context import Handlers
 
@@ -64,7 +64,7 @@ class JobDescription:
             **position,
             "seed": self.config.seed,
             "route": to_json(route),
-            "tensors": to_json(tuple(self.tensors)),
+            "tensors": stored_tensors(self.tensors),
             "rules": list(self.rules),
             **self.hook.index_fields(),
             "num_workers": self.num_workers,

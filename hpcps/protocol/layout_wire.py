@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from typing import TypeVar
 
 import msgspec
@@ -10,7 +11,7 @@ import msgspec
 from hpcps.core.layout import Route, TensorSpec
 from hpcps.errors import version_error
 
-__all__ = ["route_from_json", "tensors_from_json", "to_json"]
+__all__ = ["route_from_json", "stored_tensors", "tensors_from_json", "to_json"]
 
 _T = TypeVar("_T")
 
@@ -18,6 +19,12 @@ _T = TypeVar("_T")
 def to_json(value: Route | tuple[TensorSpec, ...]) -> str:
     """Serialize a route or the tensor specs."""
     return json.dumps(msgspec.to_builtins(value))
+
+
+def stored_tensors(tensors: Sequence[TensorSpec]) -> str:
+    """Serialize tensor specs for a checkpoint. Its format has no row lengths: a resumed job's model gives them."""
+    stored = msgspec.to_builtins(list(tensors))
+    return json.dumps([{name: value for name, value in each.items() if name != "row_elems"} for each in stored])
 
 
 def route_from_json(text: str) -> Route:

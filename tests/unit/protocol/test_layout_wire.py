@@ -8,7 +8,7 @@ import pytest
 
 from hpcps.core.layout import Piece, Route, Shard, TensorSpec
 from hpcps.errors import ProtocolError
-from hpcps.protocol.layout_wire import route_from_json, tensors_from_json, to_json
+from hpcps.protocol.layout_wire import route_from_json, stored_tensors, tensors_from_json, to_json
 
 TENSORS = (
     TensorSpec(name="a", numel=5, dtype="float32", param_group=0, codec="fp16"),
@@ -53,3 +53,8 @@ def test_a_field_that_this_version_does_not_know_is_refused() -> None:
     fields["shards"][0]["room"] = 0
     with pytest.raises(ProtocolError, match="cannot read a route: .*room"):
         route_from_json(json.dumps(fields))
+
+
+def test_a_checkpoint_stores_the_fields_of_its_format_only() -> None:
+    (stored,) = json.loads(stored_tensors([TensorSpec(name="w", numel=6, dtype="float32", param_group=0, row_elems=3)]))
+    assert list(stored) == ["name", "numel", "dtype", "param_group", "codec", "server", "part", "shape"]
