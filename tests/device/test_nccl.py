@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import threading
 from collections.abc import Mapping
 from typing import Any
 
@@ -235,6 +236,28 @@ def test_a_failed_test_sum_under_slurms_binding_names_the_remedy(
         expected, got = both(SMALL, CHANGES["nothing"])
     torch.testing.assert_close(got, expected, rtol=0, atol=0)
     assert sum("invalid device ordinal; " in text and "--gpu-bind=none" in text for text in caplog.messages) == 2
+
+
+@pytest.mark.slow
+def test_a_member_that_connects_after_the_first_has_failed_does_not_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    has_failed = threading.Event()
+    connect = NcclGroup.connect
+
+    def refuse(*_: object) -> None:
+        raise RuntimeError("invalid device ordinal")
+
+    def in_turn(group: NcclGroup, host: str, port: int, listener: int | None, numel: int) -> str:
+        assert listener is not None or has_failed.wait(20)
+        problem = connect(group, host, port, listener, numel)
+        has_failed.set()
+        assert problem == "invalid device ordinal"
+        return problem
+
+    monkeypatch.setattr(torch.distributed, "ProcessGroupNCCL", refuse)
+    monkeypatch.setattr(NcclGroup, "connect", in_turn)
+    expected, got = both(SMALL, CHANGES["nothing"])
+    assert has_failed.is_set()
+    torch.testing.assert_close(got, expected, rtol=0, atol=0)
 
 
 @pytest.mark.slow

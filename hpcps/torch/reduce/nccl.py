@@ -51,6 +51,8 @@ class NcclGroup:
         self._module: Any = accelerator(device)
         self.stream: Any = self._module.Stream(device=device)
         self._backend: Any = None
+        self._store: Any = None
+        """Outlives a failure on the first member, or the others would try to reach it until their timeout."""
 
     def sum_(self, gradient: torch.Tensor) -> None:
         """Queue an all-reduce on ``stream`` after the current stream's work. All members must use the same order."""
@@ -82,6 +84,7 @@ class NcclGroup:
     def close(self) -> None:
         """Release the communicator without waiting for the other members; sums in flight are discarded."""
         backend, self._backend = self._backend, None
+        self._store = None
         if backend is not None:
             (getattr(backend, "abort", None) or backend._shutdown)()  # its name before torch 2.6
 
@@ -102,10 +105,10 @@ class NcclGroup:
         def test() -> None:
             try:
                 timeout = timedelta(seconds=_TEST_TIMEOUT_S)
-                store = library.TCPStore(host, port, None, not index, timeout, master_listen_fd=listener)
+                self._store = library.TCPStore(host, port, None, not index, timeout, master_listen_fd=listener)
                 with self._module.device(self._device):
                     self._module.empty_cache()  # NCCL allocates outside torch's cache
-                    self._backend = library.ProcessGroupNCCL(store, index, size, _FOREVER)
+                    self._backend = library.ProcessGroupNCCL(self._store, index, size, _FOREVER)
                     values = torch.full((numel,), 1.0 + index, dtype=torch.float32, device=self._device)
                     self.sum_(values)
                     self.stream.synchronize()
