@@ -96,12 +96,14 @@ class Backoff:
 
     Args:
         longest_s: longest sleep of a rank that is not idle.
+
+    Attributes:
         has_wakeups: every arrival triggers a wakeup, so polling for arrivals is unnecessary.
     """
 
-    def __init__(self, longest_s: float, *, has_wakeups: bool = False) -> None:
+    def __init__(self, longest_s: float) -> None:
         self._longest_s = longest_s
-        self.has_wakeups = has_wakeups
+        self.has_wakeups = False
         self._polls = 0
         self._sleep_s = _FIRST_S
 

@@ -139,7 +139,8 @@ def test_idle_sleeps_grow_and_reset_on_activity(
 
 
 def test_there_is_no_polling_if_every_arrival_signals_the_wakeup_pipe() -> None:
-    backoff = Backoff(0.001, has_wakeups=True)
+    backoff = Backoff(0.001)
+    backoff.has_wakeups = True
 
     def sleeps(number: int, *, needs_polling: bool = False, has_inflight: bool = True) -> list[float]:
         return [backoff.next_s(needs_polling=needs_polling, has_inflight=has_inflight) for _ in range(number)]
