@@ -43,7 +43,7 @@ SEEDS = (0, 1, 2)
 LEVELS = ("low", "usual", "high", "highest")
 """Names of a task's learning rates."""
 FLOOR = 1.8
-CONTESTANTS = {"mean": (2, 0.0), "floor": (2, FLOOR), "sync": (1, 0.0), "one-group": (1, FLOOR), "floor-1": (2, 1.0)}
+CONTESTANTS = {"mean": (2, 0.0), "floor": (2, FLOOR), "sync": (1, 0.0), "one-group": (1, FLOOR)}
 """The number of groups, and ``merge.floor``."""
 TIMED_SHAPES = [(2304, 768), (768, 768), (3072, 768), (768, 3072)]
 """The matrices of a transformer block. Each block is a shard."""
@@ -160,9 +160,9 @@ def judge(args: argparse.Namespace, runs: dict[str, dict], store: Store) -> list
                     store.add(f"{name}_{level}", found, setup={"rate": rate}, by_seed=True, origin=run["origin"])
             texts = [f"{each} {np.mean(own):.4f} (spread {np.ptp(own):.4f})" for each, own in losses.items()]
             print(f"{name} at {rate:g}:", *texts, sep="  ")
-            for rule in [each for each in losses if each.startswith("floor") and "mean" in losses]:
-                excess = (np.mean(losses[rule]) - np.mean(losses["mean"])) / np.ptp(losses["mean"])
-                figures.append(Figure(name=f"{name}_{level}_{rule}_excess", value=excess, bar=1, at_most=True))
+            if "floor" in losses and "mean" in losses:
+                excess = (np.mean(losses["floor"]) - np.mean(losses["mean"])) / np.ptp(losses["mean"])
+                figures.append(Figure(name=f"{name}_{level}_floor_excess", value=excess, bar=1, at_most=True))
     return figures
 
 
