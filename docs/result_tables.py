@@ -208,10 +208,10 @@ def _article(article: Results, target: Results) -> Table:
     ]
     cpu = article.ratio("cpu", "exchange_s", "gloo/lossless")
     rows.append(["two workers exchange 200 MB", "bytes per CPU second", "gloo", cpu])
-    for ours, label in (("article", "groups of three"), ("article-auto", "groups of three, `--compression auto`")):
-        for task, title in _TASKS.items():
-            cell = target.ratio(f"{ours}_{task}", "seconds", f"plain/{ours}")
-            rows.append([label, f"time to a loss, {title}", "DDP", cell])
+    for task, title in _TASKS.items():
+        for key, what in (("seconds", "time to a loss"), ("equal_loss", "loss after 400 steps")):
+            cell = target.ratio(f"article_{task}", key, "plain/article")
+            rows.append(["groups of three", f"{what}, {title}", "DDP", cell])
     racks = target.ratio("two-racks_shakespeare", "seconds", "lossless/hybrid")
     rows.append(["hybrid mode, two racks joined by 50 Mb/s", "time to a loss, Shakespeare", "sync mode", racks])
     return Table("article,target", "", ("Case", "Measured", "Baseline", "Speed-up"), rows)

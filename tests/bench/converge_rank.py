@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from contest import emulate_device, join_ddp, local_part
 from converge_tasks import SPEEDS, TASKS, Problem, Samples, Task
+from runs import with_thread_times
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
@@ -56,7 +57,7 @@ class Run:
         )
         began_s = time.monotonic()
         self._snapshot(0.0)
-        for step, (inputs, targets) in enumerate(batches, 1):
+        for step, (inputs, targets) in enumerate(with_thread_times(batches, skipped=RAMP_STEPS), 1):
             optimizer.zero_grad()
             (self.problem.loss(model(inputs), targets) * loss_scale).backward()
             nn.utils.clip_grad_norm_(model.parameters(), 1.0)

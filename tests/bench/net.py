@@ -10,7 +10,9 @@ import sys
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
-from runs import ROOT, read_results, run_program
+from runs import ROOT, THREADS, read_results, run_program
+
+from hpcps.telemetry.reader import read_run
 
 HERE = Path(__file__).resolve().parent
 NETNS = str(ROOT / "tests" / "net" / "netns.sh")
@@ -60,7 +62,21 @@ def run_ranks(hosts: Iterable[tuple[str, int]], command: list[str], log: Path, *
     settings = [f"NET_HOSTS={places}", f"VENV={sys.prefix}", f"TIMEOUT_S={limit_s:.0f}"]
     launch = [MPIRUN, "system", str(sum(slots.values())), "--net", "--", *command]
     words = ["env", *settings, NETNS, "exec", in_lab(1), *launch]
-    return run_program(words, name=log.stem, limit_s=limit_s + 15, log=log)
+    text = run_program(words, name=log.stem, limit_s=limit_s + 15, log=log)
+    describe_run(log)
+    return text
+
+
+def describe_run(log: Path) -> None:
+    """Print the paths and codecs that hpcps chose, and the CPU time of one worker's busy threads."""
+    facts = []
+    if log.with_suffix("").is_dir():
+        run = read_run(log.with_suffix(""))
+        facts += {each.what: f"{each.what}: {each.chosen}" for each in run.paths}.values()
+        for plan in run.exchanges[-1:]:
+            facts.append(f"codecs: {','.join(sorted(set(plan.push_codecs)))} out, {plan.reply_codec} back")
+    facts += [line for line in log.read_text(errors="replace").splitlines() if line.startswith(THREADS)][:1]
+    print(f"bench: {log.parent.name}/{log.stem}: {'; '.join(facts)}", file=sys.stderr, flush=True)
 
 
 def run_hpcps(

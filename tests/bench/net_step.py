@@ -29,7 +29,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
-from runs import write_result
+from runs import with_thread_times, write_result
 from torch import nn
 
 import hpcps
@@ -76,7 +76,7 @@ def train(
 ) -> Iterator[None]:
     """Each ``next`` is a step of this worker, whose device takes at least ``sample_s`` for a sample."""
     pace = EmulatedPacer()
-    for inputs in batches:
+    for inputs in with_thread_times(batches, skipped=NUM_WARMUP):
         began_s = time.monotonic()
         optimizer.zero_grad()
         loss = model(inputs).square().mean()

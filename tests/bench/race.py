@@ -50,12 +50,10 @@ from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
 
-from net import HERE, open_lab, run_hpcps, run_ranks, shape_links, split_racks
+from net import HERE, describe_run, open_lab, run_hpcps, run_ranks, shape_links, split_racks
 from race_courses import ALL_COURSES, COURSES, TAIL_STEPS, Course
-from runs import ROOT, Figure, read_results, run_program
+from runs import ROOT, Figure, run_program
 from storing import Store, add_store_option
-
-from hpcps.telemetry.reader import read_run
 
 LIMIT_S = 600.0
 HPCPS_FLAGS = {
@@ -239,6 +237,7 @@ def run_on_this_host(name: str, contestant: str, out: Path) -> None:
         launcher = ["hpcps", "launch", f"--worker-num={num_workers}", f"--log-dir={out / 'run'}", *flags]
     command = [sys.executable, "-m", *launcher, *script_of(name, contestant, out)]
     run_program(command, name=contestant, limit_s=LIMIT_S, log=out / "run.log")
+    describe_run(out / "run.log")
 
 
 def run_spread(course: Course, arguments: list[str], log: Path) -> None:
@@ -284,20 +283,7 @@ def run_once(name: str, contestant: str, out: Path) -> Result:
     shutil.rmtree(out, ignore_errors=True)
     out.mkdir(parents=True)
     (run_in_lab if ALL_COURSES[name].worker_mbit else run_on_this_host)(name, contestant, out)
-    print(f"bench: {name}, {contestant}: {'; '.join(describe_run(out))}", file=sys.stderr, flush=True)
     return read_result(ALL_COURSES[name], out)
-
-
-def describe_run(out: Path) -> Iterator[str]:
-    """The paths and codecs that hpcps chose, and the CPU time of one worker's busy threads."""
-    if (out / "run").is_dir():
-        run = read_run(out / "run")
-        yield from {each.what: f"{each.what}: {each.chosen}" for each in run.paths}.values()
-        for plan in run.exchanges[-1:]:
-            yield f"codecs: {','.join(sorted(set(plan.push_codecs)))} out, {plan.reply_codec} back"
-    for worker in read_results((out / "run.log").read_text(errors="replace"))[:1]:
-        times = (f"{1e3 * each:.0f}" for each in worker["thread_cpu_s"] if each >= 1e-3)
-        yield f"CPU ms per step and thread: {' '.join(times)}"
 
 
 def read_result(course: Course, out: Path) -> Result:

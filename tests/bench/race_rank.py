@@ -18,7 +18,7 @@ from typing import Any
 import torch
 from contest import emulate_device, join_ddp, local_part, pace_device
 from race_courses import ALL_COURSES, NUM_LAYERS, SETTLING_STEPS, TAIL_STEPS, Course
-from runs import write_result
+from runs import with_thread_times
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 
@@ -26,7 +26,6 @@ DDP_WARMUP_STEPS = 4
 BUCKET_MB = 0.5
 """Of DDP: many buckets, as a real model has."""
 STALL_S = 1.0
-TASKS = Path("/proc/self/task")
 
 
 class Network(nn.Module):
@@ -80,11 +79,6 @@ def lined_up(batches: Iterable[Any], course: Course, barrier: Callable[[], objec
             barrier()
 
 
-def thread_cpu_s() -> dict[int, float]:
-    """The CPU time of each thread so far, by id."""
-    return {int(task.name): int((task / "schedstat").read_text().split()[0]) / 1e9 for task in TASKS.iterdir()}
-
-
 def train(
     model: nn.Module,
     optimizer: torch.optim.Optimizer,
@@ -99,11 +93,7 @@ def train(
     Prints each thread's CPU time per step in the second half of the run, the main thread's first.
     """
     steps = []
-    half = len(stalls) // 2
-    began_s: dict[int, float] = {}
-    for step, inputs in enumerate(batches):
-        if step == half:
-            began_s = thread_cpu_s()
+    for step, inputs in enumerate(with_thread_times(batches, skipped=len(stalls) // 2)):
         if step < len(stalls) and stalls[step]:
             time.sleep(STALL_S)
         optimizer.zero_grad()
@@ -121,8 +111,6 @@ def train(
         optimizer.step()
         size = len(inputs) if torch.is_tensor(inputs) else inputs.num_samples
         steps.append((time.monotonic(), size))  # the nodes of the lab share this clock
-    used_s = (now_s - began_s.get(thread, 0.0) for thread, now_s in sorted(thread_cpu_s().items()))
-    write_result(thread_cpu_s=[each / max(1, len(steps) - half) for each in used_s])
     return steps
 
 

@@ -18,6 +18,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from contest import join_ddp, pace_device
+from runs import with_thread_times
 from torch import nn
 
 NUM_TABLES = 26
@@ -107,7 +108,7 @@ def children_bytes(pid: int) -> int:
 def train(model: nn.Module, optimizer, batches: Iterable, args: argparse.Namespace, worker: int, barrier) -> None:
     barrier()
     found = {"began_s": time.monotonic(), "ends_s": [], "losses": [], "sizes": []}
-    for counts, ids, clicks in batches:
+    for counts, ids, clicks in with_thread_times(batches, skipped=NUM_STEPS // 3):
         optimizer.zero_grad()
         loss = nn.functional.binary_cross_entropy_with_logits(model(counts, ids), clicks)
         loss.backward()

@@ -7,10 +7,10 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, TypeVar
 
 ROOT = Path(__file__).resolve().parents[2]
 DATA = Path(os.environ.get("HPCPS_DATA", ROOT.parent / "shared" / "data"))
@@ -23,6 +23,8 @@ DDP_LAUNCHERS = {
 """The arguments of ``python -m`` that start a DDP script on two workers."""
 TAIL_LINES = 40
 _RESULT = "result "
+THREADS = "CPU ms per step and thread:"
+Batch = TypeVar("Batch")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -81,6 +83,25 @@ def write_result(**values: float | list[float]) -> None:
     """Print what a run found, as one line that `read_results` finds again."""
     sys.stdout.write(_RESULT + json.dumps(values) + "\n")
     sys.stdout.flush()
+
+
+def with_thread_times(batches: Iterable[Batch], *, skipped: int) -> Iterator[Batch]:
+    """Yield the batches, then print the CPU time of each busy thread, the main one's first, after the first steps."""
+
+    def used_s() -> dict[int, float]:
+        tasks = Path("/proc/self/task").iterdir()
+        return {int(task.name): int((task / "schedstat").read_text().split()[0]) / 1e9 for task in tasks}
+
+    began_s: dict[int, float] = {}
+    num_steps = 0
+    for num_steps, batch in enumerate(batches, 1):
+        if num_steps == skipped + 1:
+            began_s = used_s()
+        yield batch
+    if num_steps > skipped:
+        times_s = ((now_s - began_s.get(task, 0.0)) / (num_steps - skipped) for task, now_s in sorted(used_s().items()))
+        sys.stdout.write(f"{THREADS} {' '.join(f'{1e3 * each:.0f}' for each in times_s if each >= 1e-3)}\n")
+        sys.stdout.flush()
 
 
 def read_results(text: str) -> list[dict[str, Any]]:

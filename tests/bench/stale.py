@@ -5,11 +5,12 @@ models are a fifth of the size of the race's. Steps, stalls and links are scaled
 of the race. ``two-sites`` is ``two-racks`` with the uplink at a tenth. Runs are timed whole, hpcps's warm-up included.
 
 The target of a task and seed is the lowest validation loss of lossless sync mode in 400 steps, on the same course if
-that run is stored, else on another. Inexact contestants get 600 steps. stale_training.py says how a curve is made.
+that run is stored, else on another, else that of DDP with equal batches, which makes the same steps. Inexact
+contestants get 600 steps. stale_training.py says how a curve is made.
 
     contestant              what it is
     plain                   DDP with equal batches
-    article, article-auto   the article's command; the same with --compression auto
+    article                 the article's command
     ddp, fp16               DDP with local batch sizes in proportion to the speeds; the same with the fp16 hook
     hierarchical, diloco    torch's hierarchical model averaging and torchft's DiLoCo, as tuned in stale_peers.py
     lossless, int8          hpcps in sync mode
@@ -57,14 +58,12 @@ from runs import ROOT, Figure
 from stale_training import COURSES, MOST_STEPS, SYNC_STEPS, TASKS, score
 from storing import Store, add_store_option
 
-ARTICLE_FLAGS = "--worker_num 6 --heterogeneous --sync_mode hybrid --sync_group_size 3"
 HPCPS_FLAGS = {
-    "article": ARTICLE_FLAGS,
-    "article-auto": f"{ARTICLE_FLAGS} --compression auto",
+    "article": "--worker_num 6 --heterogeneous --sync_mode hybrid --sync_group_size 3",
     "lossless": "--heterogeneous on",
     "int8": "--heterogeneous on --compression *=int8",
     "hybrid": "--sync-mode hybrid",
-    "nesterov": "--sync-mode hybrid --set merge.outer_lr=0.7 --set merge.outer_momentum=0.5",
+    "nesterov": "--sync-mode hybrid --set merge.floor=0 --set merge.outer_lr=0.7 --set merge.outer_momentum=0.5",
     "halves": "--sync-mode hybrid --sync-group-size 3",
     "gradients": "--sync-mode hybrid --local-steps off",
     "async": "--sync-mode async",
@@ -78,7 +77,7 @@ BARS = {
         ("hybrid", "ddp"): 8.0,
         ("hybrid", "int8"): 2.0,
         ("hybrid", "hierarchical"): 1.0,
-        ("hybrid", "diloco"): 1.0,
+        ("hybrid", "diloco"): 1.2,
         ("script", "hybrid"): 0.9,
     },
     **{course: {("hybrid", "lossless"): 0.97} for course in ("jitter", "mixed", "even")},
@@ -106,6 +105,7 @@ class Outcome:
         step_s: mean of the whole run.
         closing_s: from the last step to the final model.
         final_frac: the validation loss of the final model over the target.
+        equal_loss: the validation loss after as many steps as sync mode's whole run has.
         origin: the invocation that made the run; None if --steps changed the run or its target.
     """
 
@@ -115,6 +115,7 @@ class Outcome:
     step_s: float
     closing_s: float
     final_frac: float
+    equal_loss: float
     origin: Mapping[str, str] | None
 
 
@@ -176,7 +177,8 @@ def measure(
 def read_outcome(folder: Path, contestant: str, seed: int, *, sync: str = "lossless") -> Outcome | None:
     """From the folder of a task and course; None: the run or its target is not stored."""
     path = folder / f"{contestant}-{seed}.json"
-    sync_paths = [folder.with_name(course) / f"{sync}-{seed}.json" for course in (folder.name, *COURSES)]
+    places = itertools.product((sync, "plain"), (folder.name, *COURSES))
+    sync_paths = [folder.with_name(course) / f"{name}-{seed}.json" for name, course in places]
     sync_path = next(filter(Path.exists, sync_paths), None)
     if sync_path is None or not path.exists():
         return None
@@ -194,6 +196,7 @@ def read_outcome(folder: Path, contestant: str, seed: int, *, sync: str = "lossl
         step_s=(result["total_s"] - result["closing_s"]) / result["num_steps"],
         closing_s=result["closing_s"],
         final_frac=result["final_loss"] / target,
+        equal_loss=min(result["curve"], key=lambda row: abs(row[0] - sync_result["num_steps"]))[2],
         origin=result.get("origin") if "origin" in sync_result else None,
     )
 

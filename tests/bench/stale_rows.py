@@ -5,8 +5,8 @@ and a figure is the median of the rounds' ratios. A run that never reaches the t
 
     figure                      what it is
     loss_article_TASK           the article's command on ``article``, over DDP with equal batches
-    loss_article-auto_TASK      the same with --compression auto
     loss_two-racks_shakespeare  hybrid mode over sync mode on ``two-racks``
+    final_ROW                   the validation loss after 400 steps, over that of the baseline
 
 A speed is about the ratio of the step times, divided by that of the steps. The limit is the speed that hybrid mode
 would have with its measured steps if each took only the time of the emulated devices and the links. It leaves out the
@@ -27,12 +27,11 @@ from typing import NamedTuple
 from race import some_of
 from runs import ROOT, Figure
 from stale import LINK_FRAC, check_data, measure, parse_run_arguments, read_outcome, steps_of, store_outcomes
-from stale_training import BATCH, COURSES, SAMPLE_S, TASKS, make_problem
+from stale_training import BATCH, COURSES, SAMPLE_S, make_problem
 from storing import Store
 
 from hpcps.policy.local_steps import LEAST_AUTO_PERIOD
 
-BAR = 1.3
 GROUP_SIZE = 3
 
 
@@ -43,10 +42,14 @@ class Row(NamedTuple):
     course: str
     ours: str
     theirs: str
+    bar: float
 
 
-ROWS = {f"{ours}_{task}": Row(task, "article", ours, "plain") for task in TASKS for ours in ("article", "article-auto")}
-ROWS["two-racks_shakespeare"] = Row("shakespeare", "two-racks", "hybrid", "lossless")
+ROWS = {
+    "article_shakespeare": Row("shakespeare", "article", "article", "plain", 1.4),
+    "article_mnist": Row("mnist", "article", "article", "plain", 2.0),
+    "two-racks_shakespeare": Row("shakespeare", "two-racks", "hybrid", "lossless", 1.3),
+}
 
 
 def least_step_s(row: Row) -> float:
@@ -60,19 +63,21 @@ def least_step_s(row: Row) -> float:
     return max(compute_s, compute_s / 3 + sum_s, merge_s)
 
 
-def judge(name: str, out: Path, seeds: Sequence[int]) -> tuple[str, Figure | None]:
-    """A row's measurements and its figure, from the stored results."""
+def judge(name: str, out: Path, seeds: Sequence[int]) -> tuple[str, list[Figure]]:
+    """A row's measurements and its figures, from the stored results."""
     row = ROWS[name]
     folder = out / row.task / row.course
     least_s = least_step_s(row)
     lines = [name]
     pairs = []
     limits = []
+    finals = []
     for seed in seeds:
         ours, theirs = (read_outcome(folder, each, seed, sync=row.theirs) for each in (row.ours, row.theirs))
         if ours is None or theirs is None:
-            return f"{name}: seed {seed} is not stored", None
+            return f"{name}: seed {seed} is not stored", []
         pairs.append([round(theirs.seconds, 2) * ours.is_reached, round(ours.seconds, 2)])
+        finals.append(ours.equal_loss / theirs.equal_loss)
         limits.append(theirs.step_s / least_s / ours.steps_frac)
         lines.append(
             f"  seed {seed}: {'' if ours.is_reached else '>'}{ours.seconds:.1f} s against {theirs.seconds:.1f} s;"
@@ -81,7 +86,10 @@ def judge(name: str, out: Path, seeds: Sequence[int]) -> tuple[str, Figure | Non
         )
     lines.append(f"  limit {statistics.median(limits):.2f}, with steps of {1e3 * least_s:.0f} ms")
     speeds = [theirs_s / ours_s for theirs_s, ours_s in pairs]
-    return "\n".join(lines), Figure(name=f"loss_{name}", value=statistics.median(speeds), bar=BAR)
+    return "\n".join(lines), [
+        Figure(name=f"loss_{name}", value=statistics.median(speeds), bar=row.bar),
+        Figure(name=f"final_{name}", value=statistics.median(finals), bar=1.0, at_most=True),
+    ]
 
 
 def main() -> None:
@@ -108,7 +116,7 @@ def main() -> None:
         both = itertools.product((row.theirs, row.ours), args.seeds)
         store_outcomes(store, name, args.out / row.task / row.course, both, sync=row.theirs)
     texts, figures = zip(*(judge(name, args.out, args.seeds) for name in args.rows), strict=True)
-    print(*texts, *(each.line() for each in figures if each), sep="\n")
+    print(*texts, *(each.line() for each in itertools.chain(*figures)), sep="\n")
 
 
 if __name__ == "__main__":

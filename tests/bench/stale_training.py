@@ -20,6 +20,7 @@ import race_courses
 import torch
 from contest import emulate_device
 from converge_tasks import Problem, Samples, mnist, shakespeare
+from runs import with_thread_times
 from torch import nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from torch.utils.data import TensorDataset
@@ -112,7 +113,7 @@ class Run:
         """Start the clock and train; ``after_step`` gets the loss. The learning rate is constant after a ramp."""
         schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: min((step + 1) / RAMP_STEPS, 1.0))
         self._record["began_s"] = time.monotonic()
-        for step, (inputs, targets) in enumerate(batches, 1):
+        for step, (inputs, targets) in enumerate(with_thread_times(batches, skipped=RAMP_STEPS), 1):
             if self._draw.random() < self.course.stall_frac:
                 time.sleep(STALL_S)
             optimizer.zero_grad()
