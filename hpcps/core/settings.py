@@ -21,7 +21,7 @@ from typing import Any
 
 import msgspec
 
-from hpcps.core.config import RunConfig
+from hpcps.core.config import MergeConfig, RunConfig
 from hpcps.core.setting_values import Section, Setting, abbreviate, require, settings_in
 from hpcps.core.units import MiB
 from hpcps.errors import ConfigError
@@ -71,6 +71,14 @@ _SECTIONS = {each.name: each.type for each in msgspec.structs.fields(RunConfig) 
 SETTINGS = {each.name: each for kind in (RunConfig, *_SECTIONS.values()) for each in settings_in(kind).values()}
 """All settings by dotted name, in the order of ``RunConfig``."""
 
+
+def _default_floor(values: Mapping[str, Any]) -> float:
+    """Only where it was measured (``make bench ONLY=merge``): groups, 8 local steps on, no other outer optimizer."""
+    is_short = re.fullmatch("0*[0-7]", str(values["local_steps"]))
+    has_other = values["merge.outer_lr"] != 1 or values["merge.outer_momentum"]
+    return 0.0 if is_short or has_other or values["sync_mode"] == "async" else MergeConfig().floor
+
+
 DERIVED_DEFAULTS: Mapping[str, Callable[[Mapping[str, Any]], object]] = {
     "heterogeneous": lambda values: values["ddp"] or values["sync_mode"] != "sync",
     "local_steps": lambda values: "auto" if values["sync_mode"] == "hybrid" else "off",
@@ -78,6 +86,7 @@ DERIVED_DEFAULTS: Mapping[str, Callable[[Mapping[str, Any]], object]] = {
     # the rest is for the push and the response.
     "staleness.pull_wait_frac": lambda values: 0.5 if values["window.deadline"] == "none" else 1.5,
     "staleness.pull_wait_s": lambda values: 0.01 if values["staleness.pull_wait_frac"] == 0.5 else 0.0,
+    "merge.floor": _default_floor,
 }
 """The defaults that follow other settings, applied in this order. They see values, never which of them were named."""
 

@@ -1,4 +1,4 @@
-"""The servers' update from the groups' mean change: SGD with Nesterov momentum, by default the plain mean.
+"""The servers' update from the groups' mean change: a floor under its singular values, then SGD with Nesterov momentum.
 
 With local steps, groups push the change of their parameters instead of a gradient. The server treats the weighted mean
 change like a negative gradient, so that momentum can carry progress from one period to the next. A window that holds

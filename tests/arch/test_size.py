@@ -30,10 +30,10 @@ BUDGETS = {
     "policy": 1800,
     "protocol": 710,
     "runtime": 2050,
-    "server": 1484,
+    "server": 1494,
     "telemetry": 2052,
     "torch": 11876,
-    "transport": 1780,
+    "transport": 1770,
     "worker": 4094,
 }
 """By folder of hpcps/; "." stands for the files at its top."""

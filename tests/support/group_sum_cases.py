@@ -7,7 +7,7 @@ from ranks import run_ranks
 from scripted_groups import cycle, follow
 
 import hpcps.torch as ht
-from hpcps.core.config import CommConfig, CompressionConfig, PartitionConfig, RunConfig, StalenessConfig
+from hpcps.core.config import CommConfig, CompressionConfig, MergeConfig, PartitionConfig, RunConfig, StalenessConfig
 
 LOCAL_BATCH = 3
 POINTS = 1 + torch.randn(12 * 30, 4, generator=torch.Generator().manual_seed(1))
@@ -38,6 +38,7 @@ def run(monkeypatch, groupings, *, reduce="auto", codec="none", device="cpu", lo
         heterogeneous=True,
         sync_group_size=2,
         local_steps=str(local_steps),
+        merge=MergeConfig(floor=0.0),  # the expected weights are a plain mean
         partition=PartitionConfig(min_batch_size=LOCAL_BATCH, max_batch_size=LOCAL_BATCH),
         staleness=StalenessConfig(decay="none"),
         compression=CompressionConfig(rules=(f"*={codec}",)),

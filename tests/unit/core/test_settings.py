@@ -446,3 +446,19 @@ def test_a_constructor_and_replace_read_and_check_values() -> None:
 def test_a_section_survives_pickling() -> None:
     config = RunConfig(fault_tolerant=True, partition=PartitionConfig(min_batch_size=2))
     assert pickle.loads(pickle.dumps(config)) == config
+
+
+@pytest.mark.parametrize(
+    ("given", "floor"),
+    [
+        ({}, 1.8),
+        ({"local_steps": 8}, 1.8),
+        ({"local_steps": 7}, 0),
+        ({"local_steps": 2, "merge": {"floor": 1.5}}, 1.5),
+        ({"sync_mode": "async", "local_steps": 16}, 0),
+        ({"merge": {"outer_lr": 0.7}}, 0),
+        ({"merge": {"outer_momentum": 0.9}}, 0),
+    ],
+)
+def test_the_floor_is_the_default_only_where_it_was_measured(given, floor) -> None:
+    assert resolve([nested_layer("test", {"sync_mode": "hybrid"} | given)]).config.merge.floor == floor

@@ -21,8 +21,8 @@ pytestmark = pytest.mark.filterwarnings("error")
 
 
 def tiles(matrix):
-    for top, left in itertools.product(*(range(0, size, 64) for size in matrix.shape)):
-        yield matrix[top : top + 64, left : left + 64]
+    for top, left in itertools.product(range(0, len(matrix), 64), range(0, matrix.shape[1], 256)):
+        yield matrix[top : top + 64, left : left + 256]
 
 
 def make_change(shape, dtype="float32", *, rank=64):
@@ -56,7 +56,7 @@ def assert_near(got, expected):
 
 
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
-@pytest.mark.parametrize("shape", [(64, 64), (2, 2), (8, 200), (200, 8), (129, 65), (150, 1100), (8300, 8)])
+@pytest.mark.parametrize("shape", [(64, 64), (2, 2), (8, 300), (200, 8), (129, 257), (150, 1100), (16600, 8)])
 def test_each_tile_gets_the_floor_of_its_svd(shape, dtype):
     change = make_change(shape, dtype)
     assert_near(raised(change), by_svd(change))
@@ -92,14 +92,14 @@ def test_untouched_rows_and_masked_elements_stay_zero():
 
 @pytest.mark.parametrize("value", [0.0, 1e-30, 3e38, np.inf, np.nan])
 def test_a_tile_that_has_no_usable_norm_keeps_its_bits_and_spoils_no_other(value):
-    change = make_change((64, 128))
+    change = make_change((64, 512))
     if value < 1:
-        change[:, :64] *= value
+        change[:, :256] *= value
     else:
         change[5, 7] = value
     result = raised(change)
-    assert result[:, :64].tobytes() == change[:, :64].tobytes()
-    assert_near(result[:, 64:], by_svd(change[:, 64:]))
+    assert result[:, :256].tobytes() == change[:, :256].tobytes()
+    assert_near(result[:, 256:], by_svd(change[:, 256:]))
 
 
 @pytest.mark.parametrize(("start", "stop"), [(0, 100), (13, 100), (13, 87), (13, 35), (13, 17), (18, 22)])
@@ -125,7 +125,7 @@ def updated(change, *, mark=MOVED, row_elems=8, step_frac=1.0, **settings):
 @pytest.mark.parametrize("step_frac", [1.0, 0.25, 0.0])
 def test_a_window_counts_as_its_fraction_of_the_raised_change(step_frac):
     change = make_change((8, 8))
-    assert_near(updated(change, floor=FACTOR, step_frac=step_frac), step_frac * by_svd(change))
+    assert_near(updated(change, step_frac=step_frac), step_frac * by_svd(change))
     assert np.array_equal(change, make_change((8, 8)))
 
 
@@ -136,8 +136,8 @@ def test_rate_and_momentum_act_on_the_raised_change():
 
 @pytest.mark.parametrize(
     "case",
-    [{}, {"floor": FACTOR, "row_elems": 0}, {"floor": FACTOR, "row_elems": 1}, {"floor": FACTOR, "mark": Mark.TRAINED}],
-    ids=["default", "vector", "column", "residual"],
+    [{"floor": 0.0}, {"row_elems": 0}, {"row_elems": 1}, {"mark": Mark.TRAINED}],
+    ids=["off", "vector", "column", "residual"],
 )
 def test_the_plain_mean_remains(case):
     change = make_change((8, 8))
