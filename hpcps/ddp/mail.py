@@ -87,6 +87,14 @@ class Mail:
             del self._boxes[peer, key]
         return leaves
 
+    def broadcast(self, key: Key, leaves: Leaves) -> Leaves:
+        """Return the first worker's leaves. Collective over the workers."""
+        if self._worker.worker_index:
+            return self.receive(0, key)
+        for peer in range(1, len(self._ranks)):
+            self.send(peer, key, leaves)
+        return leaves
+
     def discard(self, is_stale: Callable[[Key], bool]) -> None:
         """Drop the messages that nothing will ask for."""
         for peer, key in [each for each in self._boxes if is_stale(each[1])]:

@@ -11,10 +11,6 @@ __all__ = ["Notices"]
 class Notices(notices.Notices):
     """The notices of one worker."""
 
-    def has_said(self, start: str) -> bool:
-        """Return whether a notice has begun with these words."""
-        return any(text.startswith(start) for text in self._given)
-
     def say_unused_settings(self) -> None:
         """Name the given settings that only a native script can follow."""
         config = self._worker.config
@@ -24,10 +20,6 @@ class Notices(notices.Notices):
             self.say("--replicas has no effect on a DDP script, which keeps its own checkpoints")
         if config.checkpoint.time_limit:
             self.say("--time-limit does not stop a DDP script, which keeps its own checkpoints; it only ends restarts")
-
-    def say_groups_wait(self, cause: str) -> None:
-        """Log why the groups of hybrid mode wait for each other."""
-        self.say(f"the groups wait for each other in every step, because {cause}; local steps still save their traffic")
 
     def warn_unbalanced(self, text: str) -> None:
         """Log why no work moves. The progress line and the diagnosis repeat it."""

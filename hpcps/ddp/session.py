@@ -134,6 +134,12 @@ class Session(LoopHooks):
 
     def begin_forward(self, model: Model, inputs: object) -> None:
         """Run before a model's forward pass. The first one in training is collective over the workers."""
+        if isinstance(model, ShardedModel):
+            if not model.is_added:  # only now is its sharding complete
+                model.is_added = True
+                self.add_model(model)
+            if not model.is_trained:
+                return
         state = self._models.states.get(model)
         if state is None or self._is_idle:
             return
@@ -142,7 +148,7 @@ class Session(LoopHooks):
             self._leave_to_graph(state)
             return
         if not torch.is_grad_enabled():
-            self._local.on_read()
+            self._local.pauses.on_read()
             return
         if isinstance(model, ShardedModel):
             syncs = model.syncs
@@ -151,7 +157,7 @@ class Session(LoopHooks):
             self._uses_join = model._join_config.enable
             syncs = model.require_backward_grad_sync
             reason = needs_torch(model, is_first=not state.is_started)
-        self._local.before_training(may_be_last=syncs or self._place is not None)
+        self._local.pauses.begin_pass(may_be_last=syncs or self._place is not None)
         if self._uses_join:
             reason = "the script uses Join"
             self._stop(reason, remedy="give all ranks the same number of batches, and leave Join out")
@@ -220,7 +226,7 @@ class Session(LoopHooks):
     def on_backward(self, model: ShardedModel) -> None:
         """Run inside a backward pass that reaches a sharded model, any number of times."""
         state = self._models.states.get(model)
-        if state is None or not state.is_started or self._is_idle or self._is_captured:
+        if state is None or not (state.is_started and model.is_trained) or self._is_idle or self._is_captured:
             return
         with self._lock:
             if state not in self._in_backward:
@@ -357,7 +363,7 @@ class Session(LoopHooks):
             at_end_of_backward(self._end_step)
         elif place is None:
             self._assignments.count_batch()
-            self._local.end_micro_batch()
+            self._local.pauses.end_pass()
 
     def _end_step(self) -> None:
         step = self._timing.end_step()

@@ -22,9 +22,9 @@ class Notices:
         self._worker = worker
         self._given: set[str] = set()
 
-    def say(self, text: str) -> None:
-        """Log a decision on the console and in the events."""
-        if self._is_new(text):
+    def say(self, text: str, *, key: str = "") -> None:
+        """Log a decision on the console and in the events, unless one with the same text or ``key`` has been logged."""
+        if self._is_new(key or text):
             self._worker.client.report(ScriptEvent(text=text))
 
     def warn(self, text: str, *, key: str = "", is_local: bool = False) -> None:

@@ -230,8 +230,8 @@ class Balancer:
         titles = list(dict.fromkeys(titles))
         names = ", ".join(titles[:3]) + (f" and {len(titles) - 3} more" if len(titles) > 3 else "")
         start = "balancing behind forward: faster workers compute rows of"
-        if titles and not self._notices.has_said(start):
-            self._notices.say(f"{start} {names} for slower ones{self._outer}")
+        if titles:
+            self._notices.say(f"{start} {names} for slower ones{self._outer}", key=start)
 
     @property
     def _outer(self) -> str:

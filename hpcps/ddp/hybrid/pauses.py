@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -33,11 +33,7 @@ _OWN = "a collective of hpcps"
 
 
 class Pauses(pauses.Pauses):
-    """The pauses of one worker of a DDP script.
-
-    Args:
-        trained: the modules that hold trained parameters, directly or in their children.
-        on_collective: gets the arguments of each of the script's collectives between two steps.
+    """The pauses of one worker of a DDP script. It notices nothing before `watch`.
 
     Attributes:
         collective_site: where the script last called a collective of all workers; empty for one of hpcps.
@@ -46,18 +42,9 @@ class Pauses(pauses.Pauses):
     _site = staticmethod(script_site)
 
     def __init__(
-        self,
-        worker: WorkerContext,
-        notices: Notices,
-        *,
-        trained: set[torch.nn.Module],
-        merge: Callable[[], bool],
-        end_pushes: Callable[[], None],
-        on_collective: Callable[[object], None],
+        self, worker: WorkerContext, notices: Notices, *, merge: Callable[[], bool], end_pushes: Callable[[], None]
     ) -> None:
         super().__init__(worker, notices, merge=merge, end_pushes=end_pushes)
-        self.trained = trained
-        self.on_collective = on_collective
         self.collective_site: str | None = None
         self._has_unmerged_read = False
         """The script has read the model between the last forward pass and its backward pass."""
@@ -65,7 +52,16 @@ class Pauses(pauses.Pauses):
         """Calls of ``parameters()`` since the last backward pass."""
         self._recent_listings = deque([0], maxlen=_RECENT_STEPS)
         self._has_stepped = False
-        worker.client.before_collective = self._on_own_collective
+
+    def watch(
+        self, model: torch.nn.Module, params: Sequence[torch.Tensor], *, on_collective: Callable[[object], None]
+    ) -> None:
+        """Watch a model on this thread. ``on_collective`` gets the arguments of each collective between two steps."""
+        ids = set(map(id, params))
+        self.trained = {each for each in model.modules() if not ids.isdisjoint(map(id, each.parameters()))}
+        self.on_collective = on_collective
+        self._owner = os.getpid(), threading.get_ident()
+        self.worker.client.before_collective = self._on_own_collective
         watch_reads(self._on_method)
         watch_exhaustion(self.on_read)
         watch_collectives(self._on_collective)

@@ -129,11 +129,12 @@ class Rehearsal:
         if all(each.expired() for each in derived):
             return False
         gc.collect()
-        left = {each for each in derived if not each.expired()}
-        for each in gc.get_objects() if left else ():
+        if not (left := {each for each in derived if not each.expired()}):
+            return False
+        for each in gc.get_objects():
             while type(each) is list and each and left & _storages(_members(each[-1])):
                 each.pop()
-        return bool(left)
+        return True
 
     def _restore(self, state: list[Any]) -> None:
         for container, saved in zip(self._containers, state, strict=True):

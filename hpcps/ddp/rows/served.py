@@ -230,10 +230,7 @@ class ServedModules:
         if candidate.reduced is None or len(self._worker.client.grouping.groups) > 1:
             return True
         key = -1, number, "probe"
-        is_first = self._worker.worker_index == 0
-        for peer in range(1, self._worker.num_workers) if is_first else ():
-            self._mail.send(peer, key, admission.rows)
-        rows = admission.rows if is_first else self._mail.receive(0, key)
+        rows = self._mail.broadcast(key, admission.rows)
         self.is_testing = True
         try:
             outputs = admission.replay(_like(rows, admission.rows))
@@ -241,9 +238,7 @@ class ServedModules:
             outputs = []
         finally:
             self.is_testing = False
-        for peer in range(1, self._worker.num_workers) if is_first else ():
-            self._mail.send(peer, key, [admission.tolerance, *outputs])
-        tolerance, *expected = [0.0, *outputs] if is_first else self._mail.receive(0, key)
+        tolerance, *expected = self._mail.broadcast(key, [admission.tolerance, *outputs])
         if not outputs or len(expected) != len(outputs):
             return False
         return are_close(outputs, _like(expected, outputs), _ACROSS_DEVICES * max(tolerance, admission.tolerance))

@@ -62,8 +62,9 @@ def join(process: ProcessState) -> Session:
         os.environ.update(
             torchrun_environment(os.environ, hosts=hosts, worker=index, port=port, gpus=gpus, address=address)
         )
-        for name in connection_variables(os.environ) if process.channel is not None else ():
-            del os.environ[name]
+        if process.channel is not None:
+            for name in connection_variables(os.environ):
+                del os.environ[name]
         if len(set(hosts)) == 1:
             for name in ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"):
                 os.environ.setdefault(name, "lo")

@@ -22,6 +22,8 @@ class ShardedModel(abc.ABC):
 
     shards_params = False
     """Whether each call of a layer fetches its parameters from all workers."""
+    is_added = False
+    """Whether the DDP front end has seen it."""
     rows: object = None
     """What the DDP front end knows of its modules."""
 

@@ -19,7 +19,6 @@ from torch.nn.functional import cross_entropy
 from torch.testing._internal.distributed import multi_threaded_pg
 from torch.utils.checkpoint import checkpoint
 
-from hpcps.ddp.startup.unchanged import ShardedModels
 from hpcps.torch.sharded.fsdp import watch_fsdp
 
 WIDTH = 10
@@ -59,7 +58,7 @@ def on_threads(train):
 
     def script(rank):
         dist.init_process_group("gloo", rank=rank.index, world_size=rank.size, store=store, timeout=TIMEOUT)
-        _watcher().models = rank.session and ShardedModels(rank.session)
+        _watcher().models = rank.session
         try:
             return train(rank)
         finally:
