@@ -87,6 +87,7 @@ def early_exit_error(rank: int, *, leaver: int, num_batches: float) -> DataError
     return DataError(
         f"cannot continue the loop over training batches at rank {rank}: rank {leaver} left it after"
         f" {num_batches:.0f} batches; break on all workers after the same batch, and use job.any(flag) if only one"
-        " worker knows the condition (in a DDP script, an all_reduce of the flag)",
+        " worker knows the condition (in a DDP script, an all_reduce of the flag); a stream must have the same length"
+        " on all workers",
         rank=rank,
     )

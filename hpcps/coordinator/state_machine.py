@@ -210,7 +210,7 @@ class Coordinator:
         for grouping in pass_.groupings:
             group = grouping.group_of(report.rank)
             place = grouping.generation, group.index
-            if not report.is_compared and report.done < pass_.exits.get(place, STREAM_SAMPLES):
+            if report.done < pass_.exits.get(place, STREAM_SAMPLES):
                 pass_.exits[place] = report.done
                 self._responses += [(rank, notice) for rank in group.workers if rank != report.rank]
 

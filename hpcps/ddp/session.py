@@ -18,6 +18,7 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from hpcps.core.events import OptimizerEvent
+from hpcps.core.patching import TESTED_VERSIONS, untested_version
 from hpcps.ddp.balancing.assignment_client import AssignmentClient
 from hpcps.ddp.balancing.balancer import Balancer
 from hpcps.ddp.balancing.switch import DATA_PARALLEL, BalancingSwitch
@@ -27,7 +28,6 @@ from hpcps.ddp.gradients.reduction import Reduction, is_scaled, needs_torch
 from hpcps.ddp.hybrid.local_steps import LocalSteps
 from hpcps.ddp.mail import Mail
 from hpcps.ddp.micro.running import MicroBatch
-from hpcps.ddp.notices import Notices
 from hpcps.errors import DataError
 from hpcps.runtime.job import Job
 from hpcps.torch.device.devices import is_capturing
@@ -55,18 +55,16 @@ class Session(LoopHooks):
         self.job = job
         self.loader_length = 0
         self._worker = worker = job.loop.worker
-        self.notices = Notices(worker)
-        self.notices.say_unused_settings()
+        self.notices = worker.notices
+        self._say_unused_settings()
         self.mail = Mail(worker)
         self._timing = Timing(worker)
         self._assignments = AssignmentClient(job.loop)
-        self._switch = BalancingSwitch(worker, self.notices)
-        self._models = Models(worker, self.notices)
-        self._balancer = Balancer(
-            worker, self.notices, mail=self.mail, assignments=self._assignments, models=self._models.rows
-        )
+        self._switch = BalancingSwitch(worker)
+        self._models = Models(worker)
+        self._balancer = Balancer(worker, mail=self.mail, assignments=self._assignments, models=self._models.rows)
         self._offload = self._balancer.offload
-        self._local = LocalSteps(job.loop, self.notices)
+        self._local = LocalSteps(job.loop)
         self._first_gradient: FirstGradient | None = None
         self._lock = threading.RLock()  # autograd has a thread for each device
         self._is_closed = False
@@ -249,6 +247,18 @@ class Session(LoopHooks):
         """Whether the passes that run now are not the script's training."""
         return self._is_closed or self._offload.modules.is_testing
 
+    def _say_unused_settings(self) -> None:
+        """Name the given settings that only a native script can follow."""
+        config = self._worker.config
+        if config.precision:
+            self.notices.say("--precision has no effect on a DDP script; use torch.autocast in the script")
+        if config.checkpoint.replicas:
+            self.notices.say("--replicas has no effect on a DDP script, which keeps its own checkpoints")
+        if config.checkpoint.time_limit:
+            self.notices.say(
+                "--time-limit does not stop a DDP script, which keeps its own checkpoints; it only ends restarts"
+            )
+
     def _stop(self, reason: str, *, remedy: str) -> None:
         if self._switch.is_on:
             self._offload.close()
@@ -260,7 +270,8 @@ class Session(LoopHooks):
         state.is_started = True
         self._local.start(model, state, needs_torch=reason)
         if not self._timing.num_batches:
-            self.notices.check_frameworks()
+            for text in filter(None, map(untested_version, TESTED_VERSIONS)):
+                self.notices.warn(f"{text}; hpcps compare checks that the gradient agrees with plain DDP")
             model_bytes = sum(param.nbytes for param in state.params.values())
             event = OptimizerEvent(on="workers", reason="it is the script's own", model_bytes=model_bytes)
             self._worker.client.report(event)

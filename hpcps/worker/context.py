@@ -9,13 +9,14 @@ from hpcps.telemetry.event_log import EventLog
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.control_flow import ControlFlow
 from hpcps.worker.current_batch import CurrentBatch
+from hpcps.worker.notices import Notices
 from hpcps.worker.step_metrics import StepMetrics
 
 __all__ = ["WorkerContext"]
 
 
 class WorkerContext:
-    """One worker's identity, settings, client, current batch, metrics and control-flow checker."""
+    """One worker's identity, settings, client, notices, current batch, metrics and control-flow checker."""
 
     def __init__(
         self, client: WorkerClient, config: RunConfig, *, roles: Roles, events: EventLog, emulated: Device | None
@@ -26,6 +27,7 @@ class WorkerContext:
         self.rank = client.rank
         self.num_workers = len(roles.workers)
         self.worker_index = roles.workers.index(client.rank)
+        self.notices = Notices(client)
         self.batch = CurrentBatch()
         num_servers = 0 if roles.is_single_process else len(roles.servers)
         self.metrics = StepMetrics(client, events, self.batch, num_servers=num_servers, device=emulated)

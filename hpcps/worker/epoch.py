@@ -31,10 +31,8 @@ class Epoch:
         end: the coordinator's last message, once it has arrived.
         gradients_before: gradients that the script had computed when it got the latest batch.
         exited: the script left its loop before the end.
-        has_sent_length: its stream has ended, and the coordinator compares that length between the workers.
         trained_last: it had computed a gradient of the latest batch when it left.
         peeked: it only inspected the first batch, so the next iteration repeats this epoch.
-        peeked_before: this epoch is such a repetition.
         regroupings: the first plan of each generation of groups.
         waited_s: time spent waiting for plans.
     """
@@ -52,10 +50,8 @@ class Epoch:
     num_done: int = 0
     gradients_before: int = 0
     exited: bool = False
-    has_sent_length: bool = False
     trained_last: bool = False
     peeked: bool = False
-    peeked_before: bool = False
     regroupings: list[BatchAssignment] = field(default_factory=list)
     waited_s: float = 0.0
     _plans: deque[BatchAssignment] = field(default_factory=deque)

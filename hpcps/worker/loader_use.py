@@ -1,44 +1,26 @@
-"""Finds uses of a training loader whose results differ from one process, because a worker gets only its part."""
+"""Finds gradients that may get the weight of another batch than their own, as behind a prefetcher."""
 
 from __future__ import annotations
 
-import logging
 import math
 from collections import deque
 from collections.abc import Callable
 
 from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.worker.current_batch import CurrentBatch
-from hpcps.worker.epoch import Epoch
 
 __all__ = ["LoaderUse"]
 
-logger = logging.getLogger(__name__)
-
-_UNTRAINED_PASS = (
-    "a pass through a training loader had no backward pass. Each worker saw only its part of the data, so what the"
-    " script computed from it, such as a mean, differs between workers and from one process. Compute that from the"
-    " dataset or a plain DataLoader, or add up the parts with job.sum"
-)
-
 
 class LoaderUse:
-    """Follows one worker's training batches and gradients.
+    """Follows one worker's training batches and gradients."""
 
-    Args:
-        batch: the worker's current batch.
-        warns: this worker reports for a job of several.
-    """
-
-    def __init__(self, batch: CurrentBatch, *, warns: bool) -> None:
+    def __init__(self, batch: CurrentBatch) -> None:
         self._batch = batch
-        self._warns = warns
-        self._untrained: list[Epoch] = []
-        """Epochs without a gradient so far."""
         self._was_uneven = False
         self._held: deque[BatchAssignment] = deque()
         """The latest batches: as many as the script has fetched before an epoch's first gradient."""
-        self._is_fetching = False
+        self.is_fetching = False
         """The latest epoch has no gradient yet."""
         self._began_late = False
         """Its first batch had none: the script has skipped it, or prefetches."""
@@ -68,7 +50,9 @@ class LoaderUse:
             return 0.0
         if held.count * latest.group_count == latest.count * held.group_count:
             return 0.0
-        dims = {size for shape in (shapes() if shapes else ()) for size in shape[:-1] or shape}  # the last: features
+        if shapes is None:
+            return math.inf
+        dims = {size for shape in shapes() for size in shape[:-1] or shape}  # the last: features
         return 0.0 if latest.count in dims else math.inf
 
     def begin_batch(self, num_members: int) -> None:
@@ -77,35 +61,17 @@ class LoaderUse:
         assert assignment is not None
         self._was_uneven |= assignment.count * num_members != assignment.group_count
         if assignment.index == 0:
-            if self._is_fetching:
+            if self.is_fetching:
                 self._held.clear()
-            self._is_fetching = True
-        if self._is_fetching:
+            self.is_fetching = True
+        if self.is_fetching:
             self._began_late = assignment.index > 0
-        if self._held and not (self._is_fetching and len(self._held) <= assignment.index):
+        if self._held and not (self.is_fetching and len(self._held) <= assignment.index):
             self._held.popleft()
         self._held.append(assignment)
-        if self._warns:
-            self.check()
-            self._untrained += [
-                epoch
-                for epoch in self._batch.open_epochs
-                if epoch.trains and (epoch.loader, epoch.num_yielded) == (assignment.loader, 1)
-            ]
 
     def note_gradient(self) -> None:
         """Record that the script has computed a gradient."""
-        if self._is_fetching and self._batch.assignment is None:
+        if self.is_fetching and self._batch.assignment is None:
             self._began_late = False  # a whole pass without gradients, as for the training accuracy, is no prefetching
-        self._is_fetching = False
-        if self._untrained:
-            self.check()
-            self._untrained = []
-
-    def check(self) -> None:
-        """Warn once if an epoch has ended without a gradient, unless the script only looked at its first batch."""
-        ended = [epoch for epoch in self._untrained if epoch.exited or epoch not in self._batch.open_epochs]
-        if self._warns and any(epoch.num_done for epoch in ended):
-            self._warns = False
-            logger.warning(_UNTRAINED_PASS)
-        self._untrained = [epoch for epoch in self._untrained if epoch not in ended]
+        self.is_fetching = False

@@ -16,7 +16,6 @@ from typing import Any
 
 from hpcps.protocol.batch_messages import Pause, PauseEnd
 from hpcps.worker.context import WorkerContext
-from hpcps.worker.notices import Notices
 
 __all__ = ["Pauses"]
 
@@ -36,7 +35,6 @@ class Pauses:
 
     Args:
         worker: this worker.
-        notices: what the user is told.
         merge: merges the groups, or returns False; collective over the workers.
         end_pushes: lets the other groups train on without this one.
 
@@ -47,11 +45,8 @@ class Pauses:
     _site: Callable[[], str]
     """Returns the script's current file and line."""
 
-    def __init__(
-        self, worker: WorkerContext, notices: Notices, *, merge: Callable[[], bool], end_pushes: Callable[[], None]
-    ) -> None:
+    def __init__(self, worker: WorkerContext, *, merge: Callable[[], bool], end_pushes: Callable[[], None]) -> None:
         self.worker = worker
-        self.notices = notices
         self.is_split = False
         self._merge = merge
         self._end_pushes = end_pushes
@@ -99,7 +94,7 @@ class Pauses:
     def on_read(self) -> None:
         """Run before the script uses the trained model."""
         if self._is_watching and self._may_merge and not self._pause(wants_merge=True):
-            self.notices.say(
+            self.worker.notices.say(
                 "the script reads its model while other workers train, as for a periodic checkpoint of the first rank,"
                 " or after it has replaced the weights on some ranks:"
                 " it gets the parameters of its own group, which lack the other groups' last"
@@ -139,7 +134,7 @@ class Pauses:
         with self.worker.metrics.waiting(), self._unwatched():
             if wants_merge and not control.wait_at_most(limit_s, lambda: bool(self._responses)):
                 self._timed_out_step = self._num_steps
-                self.notices.warn(
+                self.worker.notices.warn(
                     f"the script reads its model at {self._site()}, but for {limit_s:.0f} s the other workers have"
                     " neither trained nor ended, so it gets the parameters of its own group; call"
                     " a barrier on all ranks after it",
@@ -164,7 +159,7 @@ class Pauses:
     def _note_merge(self) -> None:
         self._merged_steps.append(self._num_steps)
         if len(self._merged_steps) == _MERGING_STEPS > self._num_steps - self._merged_steps[0]:
-            self.notices.warn(
+            self.worker.notices.warn(
                 "the groups merge in every step, so local steps save nothing, because the script saves, copies or"
                 f" evaluates its model in every step (at {self._site()}); do that less often, update a moving average"
                 " from parameters(), or pass --sync-mode sync",

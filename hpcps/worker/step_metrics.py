@@ -47,8 +47,7 @@ class StepMetrics:
         self.last_compute_s = 0.0
         self.device = device or REAL_DEVICE
         self.emulates = self.device is not REAL_DEVICE
-        workers = client.roles.workers
-        self.loader_use = LoaderUse(batch, warns=len(workers) > 1 and client.rank == workers[0])
+        self.loader_use = LoaderUse(batch)
         self._client = client
         self._events = events
         self._batch = batch
@@ -346,7 +345,6 @@ class StepMetrics:
 
     def take(self) -> dict[str, Any]:
         """Return the measurements since the last call, as fields of a ``StepReport``."""
-        self.loader_use.check()
         names = list(self._sums)
         observed = self._observer.take(has_stepped=self.num_steps > 0)
         if self._count_graphs() is not None:

@@ -7,7 +7,6 @@ Calls go in this direction only. Features such as checkpoints attach through `Lo
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -28,7 +27,6 @@ from hpcps.worker.interfaces import Fingerprints, LoopHooks, Stepper, WorkerInit
 
 __all__ = ["TrainingLoop"]
 
-logger = logging.getLogger(__name__)
 
 _UPLINK_PREFETCH_STEPS = 8
 """With local steps across racks: a plan may queue behind a shard that takes several steps on the uplink."""
@@ -78,7 +76,6 @@ class TrainingLoop:
         self.export_command = ""
         self.location = ""
         self._epochs = worker.batch.open_epochs
-        self._warned_peek = False
         self._exits: dict[tuple[int, int], list[EarlyExit]] = {}
         """By loader and epoch, which this worker may not have begun yet."""
         client.control.register(BatchAssignment, self._on_plan)
@@ -119,8 +116,7 @@ class TrainingLoop:
         number = last.number + (not last.peeked) if last is not None else 0
         for hook in self.hooks:
             number = max(number, hook.begin_epoch(loader, trains=trains, is_first=last is None))
-        repeats = last is not None and last.peeked
-        epoch = Epoch(loader, number, trains=trains, lookahead=lookahead, peeked_before=repeats)
+        epoch = Epoch(loader, number, trains=trains, lookahead=lookahead)
         self._epochs.append(epoch)
         if trains:
             self.metrics.begin_epoch()
@@ -213,31 +209,24 @@ class TrainingLoop:
         self.batch.set(assignment, work, nested=nested)
         self.metrics.begin_batch(fetch_s=fetch_s)
 
-    def adopt(self, assignment: BatchAssignment) -> bool:
-        """Change groups if an assignment has another generation; return whether it has. Collective over the workers."""
+    def adopt(self, assignment: BatchAssignment) -> None:
+        """Change groups if an assignment has another generation. Collective over the workers."""
         if assignment.generation == self.client.grouping.generation:
             if assignment.period != self.client.grouping.period:
                 self.client.grouping = replace(self.client.grouping, period=assignment.period)
-            return False
-        if self.defer_regrouping is not None:
+        elif self.defer_regrouping is not None:
             self.defer_regrouping(assignment)
-            return False
-        if self.stepper is None:
-            self.client.adopt(assignment, refresh=None)
-            return True
-        groups = [list(group.workers) for group in self.client.grouping.groups]
-        self.stepper.leave_group(stays=assignment.groups == groups, num_groups=len(assignment.groups))
-        self.client.adopt(assignment, refresh=self.stepper.join_group, has_residuals=self.stepper.has_residuals)
-        self.stepper.enter_group()
-        return True
+        elif self.stepper is None:
+            self.client.adopt(assignment)
+        else:
+            self.stepper.regroup(assignment)
 
-    def end_epoch(self, epoch: Epoch, *, is_exhausted: bool = False) -> None:
+    def end_epoch(self, epoch: Epoch) -> None:
         """End an epoch, and adopt the regroupings that the script did not reach: the other workers wait for that."""
         if epoch in self._epochs:
             if epoch.exited or epoch.end is None or epoch.num_yielded < epoch.num_published:
                 done = 0 if epoch.peeked else max(1, epoch.num_yielded)
-                is_compared = is_exhausted and epoch.has_sent_length
-                self._report(epoch, index=epoch.num_assigned, done=done, leaves=True, is_compared=is_compared)
+                self._report(epoch, index=epoch.num_assigned, done=done, leaves=True)
                 self._wait(epoch, lambda: epoch.end is not None)
             epoch.num_assigned = epoch.num_published
             self._epochs.remove(epoch)
@@ -271,12 +260,6 @@ class TrainingLoop:
         first one. A batch that it left between backward and step makes no update, and all members must leave it alike.
         """
         epoch.peeked = epoch.exited and self.only_peeked(epoch)
-        if epoch.peeked and epoch.peeked_before and epoch.trains and not self._warned_peek:
-            self._warned_peek = True
-            logger.warning(
-                "the script took the first batch of a loader twice without training on it, so it got the same batch;"
-                " to draw other batches keep an iterator: it = iter(loader), then next(it)"
-            )
         if self.stepper is not None and epoch.trains and not epoch.peeked:
             self.stepper.leave_loop()
             if epoch.num_yielded > epoch.num_done:

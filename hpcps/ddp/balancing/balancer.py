@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterable, Sequence
 
 from hpcps.ddp.balancing.assignment_client import AssignmentClient
 from hpcps.ddp.mail import Mail
-from hpcps.ddp.notices import Notices
 from hpcps.ddp.rows.admission import RETURNS_LOSS
 from hpcps.ddp.rows.moves import CALL_S, pair_up
 from hpcps.ddp.rows.offload import ModelRows, Offload, Plan
@@ -56,7 +55,6 @@ class Balancer:
     def __init__(
         self,
         worker: WorkerContext,
-        notices: Notices,
         *,
         mail: Mail,
         assignments: AssignmentClient,
@@ -67,7 +65,6 @@ class Balancer:
         self.size_ratio = 1.0
         self.has_refused = False
         self._worker = worker
-        self._notices = notices
         self._assignments = assignments
         self._models = models
         self._num_steps = 0
@@ -175,7 +172,9 @@ class Balancer:
         """Agree on what the examination has found. Collective over the workers."""
         modules = self.offload.modules
         for reason in modules.agree():
-            self._notices.warn(f"rows no longer move, because {reason}; the latest steps may differ from torchrun's")
+            self._worker.notices.warn(
+                f"rows no longer move, because {reason}; the latest steps may differ from torchrun's"
+            )
         self._s_per_byte = self._mail.s_per_byte()
         self.has_refused = False
         if not modules.served:
@@ -199,7 +198,7 @@ class Balancer:
         if rows["has_moved"].any():
             self._say_served([each.title for each in active.values()])
         elif self._num_unmoved >= _NUM_UNMOVED and max(sizes) > (1 + _UNEQUAL_FRAC) * min(sizes):
-            self._notices.warn_unbalanced(
+            self._worker.notices.warn_unbalanced(
                 f"hpcps does not speed this up: no rows can be sent in less time than that would save, or the ranks'"
                 f" calls do not match{self._outer}; use larger batches of one shape; or {_ACCUMULATE}"
             )
@@ -211,7 +210,7 @@ class Balancer:
         groups = [group_of[rank] for rank in worker.roles.workers]
         edges = pair_up(sizes, groups if len(set(groups)) > 1 else hosts)
         if rows["has_moved"].any() and any(groups[each.sender] != groups[each.receiver] for each in edges):
-            self._notices.say("rows move between groups, whose paired workers wait for each other")
+            self._worker.notices.say("rows move between groups, whose paired workers wait for each other")
         self.size_ratio = sizes[worker.worker_index] / statistics.fmean(sizes)
         return Plan(
             edges=[each for each in edges if worker.worker_index in each[:2]],
@@ -231,7 +230,7 @@ class Balancer:
         names = ", ".join(titles[:3]) + (f" and {len(titles) - 3} more" if len(titles) > 3 else "")
         start = "balancing behind forward: faster workers compute rows of"
         if titles:
-            self._notices.say(f"{start} {names} for slower ones{self._outer}", key=start)
+            self._worker.notices.say(f"{start} {names} for slower ones{self._outer}", key=start)
 
     @property
     def _outer(self) -> str:
@@ -240,4 +239,4 @@ class Balancer:
 
     def _refuse(self, reason: str) -> None:
         self.has_refused = True
-        self._notices.warn_unbalanced(f"hpcps does not speed this up: {reason}")
+        self._worker.notices.warn_unbalanced(f"hpcps does not speed this up: {reason}")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import torch
 
-from hpcps.ddp.notices import Notices
 from hpcps.errors import DataError
 from hpcps.torch.intercept.sites import script_site
 from hpcps.worker.context import WorkerContext
@@ -18,20 +17,15 @@ DATA_PARALLEL = "use DistributedDataParallel, fully_shard or ZeRO stage 1 or 2 o
 class BalancingSwitch:
     """One worker's switch. Once it is off, it stays off.
 
-    Args:
-        worker: this worker.
-        notices: what the user is told.
-
     Attributes:
         is_on: batches may be balanced.
         has_model: the script has made a data-parallel model.
     """
 
-    def __init__(self, worker: WorkerContext, notices: Notices) -> None:
+    def __init__(self, worker: WorkerContext) -> None:
         self.is_on = worker.config.heterogeneous and worker.num_workers > 1
         self.has_model = False
         self._worker = worker
-        self._notices = notices
         self._num_unwrapped = 0
 
     def stop(self, reason: str, *, remedy: str) -> None:
@@ -44,7 +38,9 @@ class BalancingSwitch:
             raise DataError(f"cannot measure the script: {reason}; need a plain DDP training loop")
         if self.is_on:
             self.is_on = False
-            self._notices.warn_unbalanced(f"hpcps does not speed this up: {reason} (at {script_site()}); {remedy}")
+            self._worker.notices.warn_unbalanced(
+                f"hpcps does not speed this up: {reason} (at {script_site()}); {remedy}"
+            )
 
     def note_backward(self) -> None:
         """Run before a backward pass. One without a model stops nothing: it may be a memory probe on one rank."""
@@ -52,7 +48,7 @@ class BalancingSwitch:
             return
         reason = "the script trains without DistributedDataParallel, fully_shard or ZeRO, as with FSDP1 or a pipeline"
         if self.is_on and not self._num_unwrapped:
-            self._notices.warn_unbalanced(
+            self._worker.notices.warn_unbalanced(
                 f"hpcps does not speed this up while {reason} (at {script_site()}); {DATA_PARALLEL}"
             )
         self._num_unwrapped += 1
@@ -62,7 +58,11 @@ class BalancingSwitch:
 
     def close(self) -> None:
         """Run when the script has ended."""
-        if not self.has_model and self._worker.num_workers > 1 and not (self._notices.warnings or self._num_unwrapped):
-            self._notices.warn_unbalanced(
+        if (
+            not self.has_model
+            and self._worker.num_workers > 1
+            and not (self._worker.notices.warnings or self._num_unwrapped)
+        ):
+            self._worker.notices.warn_unbalanced(
                 "hpcps did not speed this up: the script made no DDP, FSDP2 or ZeRO model in this process"
             )

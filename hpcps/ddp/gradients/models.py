@@ -12,7 +12,6 @@ from torch.nn.parallel import DistributedDataParallel
 
 from hpcps.core.events import PathEvent
 from hpcps.ddp.gradients.reduction import Reduction, choose_reduction
-from hpcps.ddp.notices import Notices
 from hpcps.ddp.rows.offload import ModelRows
 from hpcps.ddp.rows.served import Candidate
 from hpcps.torch.sharded.model import ShardedModel
@@ -114,10 +113,9 @@ class Models:
         states: the states of the models that the script still holds.
     """
 
-    def __init__(self, worker: WorkerContext, notices: Notices) -> None:
+    def __init__(self, worker: WorkerContext) -> None:
         self.states: weakref.WeakKeyDictionary[Model, ModelState] = weakref.WeakKeyDictionary()
         self._worker = worker
-        self._notices = notices
         self._exchanged: ModelState | None = None
         self._num_started = 0
 
@@ -184,7 +182,7 @@ class Models:
             state.reduction = choose_reduction(worker.client, model, state.params)
             self._exchanged = state if state.reduction is not None else None
         if state.reduction is None and worker.config.compression.may_be_lossy():
-            self._notices.warn(f"--compression has no effect on {type(model.module).__name__}: torch reduces it")
+            self._worker.notices.warn(f"--compression has no effect on {type(model.module).__name__}: torch reduces it")
 
     def close(self) -> None:
         """Release the exchange."""

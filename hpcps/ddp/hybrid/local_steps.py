@@ -18,7 +18,6 @@ from hpcps.ddp.hybrid.divided_updates import DividedUpdates
 from hpcps.ddp.hybrid.groups import Groups
 from hpcps.ddp.hybrid.pauses import Pauses
 from hpcps.ddp.hybrid.script_optimizers import ScriptOptimizers
-from hpcps.ddp.notices import Notices
 from hpcps.errors import ConfigError
 from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.protocol.update_rule import stored_spec
@@ -35,23 +34,17 @@ _WAITING_STEPS = 4
 
 
 class LocalSteps:
-    """The local steps of one worker. In sync mode it does nothing.
+    """The local steps of one worker. In sync mode it does nothing."""
 
-    Args:
-        loop: this worker's training loop.
-        notices: what the user is told.
-    """
-
-    def __init__(self, loop: TrainingLoop, notices: Notices) -> None:
+    def __init__(self, loop: TrainingLoop) -> None:
         self._worker = worker = loop.worker
         self._client = loop.client
-        self._notices = notices
         self._is_wanted = (
             worker.config.wants_local_steps
             and worker.num_workers > 1
             and not worker.config.capacity.purpose.stops_script
         )
-        self.pauses = Pauses(worker, notices, merge=self._merge, end_pushes=self._end_pushes)
+        self.pauses = Pauses(worker, merge=self._merge, end_pushes=self._end_pushes)
         self._state: ModelState | None = None
         """That of the model, from its first training pass until `close`."""
         self._groups: Groups | None = None
@@ -98,7 +91,7 @@ class LocalSteps:
         if not self._is_wanted:
             return
         self._is_wanted = False
-        self._notices.warn(f"hybrid mode runs as one group, like sync mode: {reason}")
+        self._worker.notices.warn(f"hybrid mode runs as one group, like sync mode: {reason}")
         self._client.report_local_steps(is_supported=False)
         if self._groups is not None:
             assert self._assignment is not None and self._state is not None
@@ -226,13 +219,13 @@ class LocalSteps:
         self._whole_reduction = state.reduction
         choose_push_path(self._client)
         state.reduction = state.reduction or make_reduction(self._client, state.params, self._specs)
-        derived = DerivedState(worker, params, untrained=self._untrained, warn=self._notices.warn)
+        derived = DerivedState(worker, params, untrained=self._untrained)
         self._groups = Groups(
             worker, params, reduction=state.reduction, optimizers=self._optimizers.own, derived=derived
         )
         if not self._has_optimizer_stepped:  # the groups may form between two micro-batches
             self._groups.carried.begin(1.0)
-        self._notices.say(
+        self._worker.notices.say(
             "each group steps the script's optimizer by itself. The groups merge when the script saves or"
             " evaluates its model while no worker trains on, as at its end; a saved optimizer state"
             " is that of the saving rank's group, like all else that is computed from weights or gradients"
@@ -251,7 +244,7 @@ class LocalSteps:
                 cause = "a forward pass runs a collective, as for DDP's broadcast_buffers=True or SyncBatchNorm"
             else:
                 cause = "the workers balance their work"
-            self._notices.say(
+            self._worker.notices.say(
                 f"the groups wait for each other in every step, because {cause}; local steps still save their traffic"
             )
         self._num_collectives = count

@@ -15,7 +15,6 @@ from typing import Any
 
 import torch
 
-from hpcps.ddp.notices import Notices
 from hpcps.torch.intercept.patches import watch_exhaustion
 from hpcps.torch.intercept.read_patches import watch_reads
 from hpcps.torch.intercept.sites import script_site
@@ -41,10 +40,8 @@ class Pauses(pauses.Pauses):
 
     _site = staticmethod(script_site)
 
-    def __init__(
-        self, worker: WorkerContext, notices: Notices, *, merge: Callable[[], bool], end_pushes: Callable[[], None]
-    ) -> None:
-        super().__init__(worker, notices, merge=merge, end_pushes=end_pushes)
+    def __init__(self, worker: WorkerContext, *, merge: Callable[[], bool], end_pushes: Callable[[], None]) -> None:
+        super().__init__(worker, merge=merge, end_pushes=end_pushes)
         self.collective_site: str | None = None
         self._has_unmerged_read = False
         """The script has read the model between the last forward pass and its backward pass."""
@@ -87,7 +84,7 @@ class Pauses(pauses.Pauses):
         if self._is_watching and self._may_merge:
             self._pause(wants_merge=False, call=_END, site="its exit")
         elif self._has_unmerged_read:
-            self.notices.warn(
+            self.worker.notices.warn(
                 "the script has saved its group's parameters, not the merged model: its last forward pass had gradients"
                 " and no backward pass; call model.eval() before that pass, or run it under torch.no_grad()",
                 is_local=True,
@@ -127,7 +124,7 @@ class Pauses(pauses.Pauses):
             self.on_collective(arguments)
 
     def _on_uneven_steps(self, steps: list[int]) -> None:
-        self.notices.warn(
+        self.worker.notices.warn(
             f"the groups have left the training loop at different steps, from {steps[0]} to {steps[-1]}, because each"
             " has its own weights and gradients, and they merge only now; all_reduce the condition to stop together",
             key="steps",

@@ -29,6 +29,11 @@ Rows: TypeAlias = Callable[[Any], Mapping[Any, torch.Tensor]]
 """Maps a batch to the ids that it will look up in each embedding table."""
 
 _Timed: TypeAlias = tuple[LoaderBatch, float]
+_UNTRAINED_PASS = (
+    "a pass through a training loader had no backward pass. Each worker saw only its part of the data, so what the"
+    " script computed from it, such as a mean, differs between workers and from one process. Compute that from the"
+    " dataset or a plain DataLoader, or add up the parts with job.sum"
+)
 
 
 class EpochRunner:
@@ -71,7 +76,7 @@ class EpochRunner:
             self._loop.exit_loop(epoch)
             raise
         self._announce(None)
-        self._loop.end_epoch(epoch, is_exhausted=True)
+        self._loop.end_epoch(epoch)
 
     def _hooks(self) -> Sequence[StepHooks]:
         steps = self._loop.stepper
@@ -116,8 +121,14 @@ class EpochRunner:
             peeked = self._loop.only_peeked(epoch)
             if rng is not None:
                 rng.rewind() if peeked else rng.resync()
-            for loop_hook in self._loop.hooks if epoch is self._epoch else ():
-                loop_hook.end_pass(peeked=peeked)
+            if epoch is self._epoch:
+                for loop_hook in self._loop.hooks:
+                    loop_hook.end_pass(peeked=peeked)
+                is_untrained = (
+                    epoch.num_done and epoch in worker.batch.open_epochs and worker.metrics.loader_use.is_fetching
+                )
+                if is_untrained and worker.num_workers > 1:
+                    worker.notices.warn(_UNTRAINED_PASS)
 
     def _steps(self, epoch: Epoch, batches: Iterator[_Timed]) -> Iterator[Any]:
         """Yield the training batches, and make sure that each one ends with a step."""

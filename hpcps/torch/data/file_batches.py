@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import dataclasses
 import hashlib
-import logging
 import tempfile
 import time
 import weakref
@@ -44,7 +43,6 @@ from hpcps.worker.training_loop import TrainingLoop
 
 __all__ = ["FileBatches"]
 
-logger = logging.getLogger(__name__)
 
 _COST_SAMPLES = 4096
 """Samples from which the mean cost is estimated."""
@@ -315,14 +313,13 @@ class FileBatches:
     def _warn_of_shared_lanes(self, order: FileOrder) -> None:
         worker = self._loop.worker
         is_large = order.num_samples > self._dataset.buffer_rows
-        if worker.worker_index == 0 and is_large and len(order.lanes) < worker.num_workers and self._dataset.lanes > 1:
-            logger.warning(
-                "%d workers read the files in %d lanes, so several decode the same rows; %s",
-                worker.num_workers,
-                len(order.lanes),
-                f"pass lanes={2 * worker.num_workers} to the FileDataset"
-                if len(order.lanes) == self._dataset.lanes
-                else "write more files or smaller row groups, or unpack gzipped files",
+        if is_large and len(order.lanes) < worker.num_workers and self._dataset.lanes > 1:
+            remedy = "write more files or smaller row groups, or unpack gzipped files"
+            if len(order.lanes) == self._dataset.lanes:
+                remedy = f"pass lanes={2 * worker.num_workers} to the FileDataset"
+            worker.notices.warn(
+                f"{worker.num_workers} workers read the files in {len(order.lanes)} lanes, so several decode the same"
+                f" rows; {remedy}"
             )
 
 

@@ -5,7 +5,6 @@ It checks the arguments and reads samples. Its ``BalancedBatchSampler`` chooses 
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
 from contextlib import closing
@@ -35,7 +34,6 @@ from hpcps.worker.epoch import Epoch
 
 __all__ = ["DistributedLoader"]
 
-logger = logging.getLogger(__name__)
 
 _PREFETCH_FACTOR = 2
 """The default of torch's DataLoader."""
@@ -196,8 +194,8 @@ class DistributedLoader(DataLoader[Any]):
     ) -> dict[str, Any]:
         """Open a map-style dataset, and return the loader's ``sampler`` and ``batch_sampler``."""
         dataset = self.dataset
-        if generator is not None and shuffle and sampler is None and batch_sampler is None and job.is_first:
-            logger.warning(
+        if generator is not None and shuffle and sampler is None and batch_sampler is None:
+            job.loop.worker.notices.warn(
                 "generator= does not change the order of shuffle=True, which follows --seed; to shuffle by it, pass"
                 " sampler=RandomSampler(dataset, generator=generator)"
             )

@@ -76,7 +76,6 @@ class Stream:
             if self.ends_before(min_length - 1):
                 if self._check is not None:
                     self._check.flush()
-                    epoch.has_sent_length = True
                 return
             epoch.add(assignment, None)
             if samples or epoch.trains:

@@ -8,7 +8,6 @@ workers, such as a cache that grows, is left alone.
 
 from __future__ import annotations
 
-import logging
 import zlib
 from collections.abc import Mapping, Sequence
 
@@ -22,7 +21,6 @@ from hpcps.worker.context import WorkerContext
 
 __all__ = ["BufferSync"]
 
-logger = logging.getLogger(__name__)
 
 _WHAT = "the buffers of the other workers"
 
@@ -77,9 +75,11 @@ class BufferSync:
             return
         buffers = {name: each for name, each in self.persistent.items() if name not in self._frozen}
         alike = self._alike(buffers)
-        if len(alike) < len(buffers) and self._worker.worker_index == 0:
+        if len(alike) < len(buffers):
             names = ", ".join(name.partition(".")[2] for name in buffers if name not in alike)
-            logger.warning("each worker keeps its own buffer %s, because its shape differs between workers", names)
+            self._worker.notices.warn(
+                f"each worker keeps its own buffer {names}, because its shape differs between workers"
+            )
         for buffer in alike.values():
             if policy == "mean" and buffer.is_floating_point():
                 self._mean(buffer)

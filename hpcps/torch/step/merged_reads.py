@@ -17,7 +17,6 @@ from hpcps.torch.intercept.read_patches import watch_reads
 from hpcps.torch.intercept.sites import script_site
 from hpcps.torch.model.trained_model import TrainedModel
 from hpcps.worker.context import WorkerContext
-from hpcps.worker.notices import Notices
 from hpcps.worker.pauses import Pauses
 
 __all__ = ["MergedReads"]
@@ -38,7 +37,7 @@ class MergedReads(Pauses):
         merge: Callable[[], bool],
         end_pushes: Callable[[], None],
     ) -> None:
-        super().__init__(worker, Notices(worker), merge=merge, end_pushes=end_pushes)
+        super().__init__(worker, merge=merge, end_pushes=end_pushes)
         self._models = models
         self._trained: set[torch.nn.Module] = set()
         self._classes = {type(model.module) for model in models}

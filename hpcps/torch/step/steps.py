@@ -6,7 +6,6 @@ training loop calls this module, never the reverse. Features take part through `
 
 from __future__ import annotations
 
-import logging
 import math
 import time
 from collections.abc import Callable, Sequence
@@ -17,6 +16,7 @@ import torch
 from torch.nn.modules.batchnorm import _NormBase
 
 from hpcps.errors import ConfigError, DataError
+from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.torch.device.devices import DeviceClock
 from hpcps.torch.device.precision import Precision
 from hpcps.torch.gradient.group import GroupGradients
@@ -28,14 +28,13 @@ from hpcps.torch.model.trained_model import TrainedModel
 from hpcps.torch.step.assigned_gradients import AssignedGradients
 from hpcps.torch.step.merged_reads import MergedReads
 from hpcps.torch.step.micro_loops import MicroLoops
+from hpcps.torch.update.on_servers import ServerUpdate
 from hpcps.torch.update.site import UpdateSite
 from hpcps.worker.columns import Fields
 from hpcps.worker.context import WorkerContext
 from hpcps.worker.step_state import EMPTY_DENSITY, Phase
 
 __all__ = ["Steps"]
-
-logger = logging.getLogger(__name__)
 
 
 class Steps:
@@ -74,7 +73,6 @@ class Steps:
         self._rank = worker.rank
         self._client = worker.client
         self._metrics = worker.metrics
-        self._warned_unused = False
         self._num_merged = 0
         """`num_gradients` when all workers last got the same parameters."""
         self._frozen: list[torch.nn.Parameter] = []
@@ -263,7 +261,8 @@ class Steps:
 
     def leave_loop(self) -> None:
         """End the step of a loop that the script has left, unless its gradient is still being accumulated."""
-        self.site.leave_loop()
+        if local := self.site.local:
+            local.may_be_behind = True
         self.gradients.notice_clearing()
         state = self.gradients.state
         if state.may_abandon:
@@ -273,60 +272,46 @@ class Steps:
 
     def before_barrier(self) -> None:
         """Join a reduction in which the other members wait, or they would never reach the barrier."""
-        self.site.before_collective()
+        if local := self.site.local:
+            local.before_collective()
         self.micro_loops.join_reduction()
 
     def meet(self, what: str) -> None:
         """Run at a place that all workers reach. They merge there if one of them waits to read the model."""
         self.reads.meet(what)
 
-    def leave_group(self, *, stays: bool, num_groups: int) -> None:
-        """Prepare for a new generation of ``num_groups`` groups; ``stays`` means that the membership is unchanged.
+    def regroup(self, assignment: BatchAssignment) -> None:
+        """Step in the new generation of groups that an assignment names. Collective over the workers.
 
         Raises:
             DataError: the membership changes during gradient accumulation.
         """
         gradients = self.gradients
         gradients.notice_clearing()
-        if gradients.state.accumulating and not stays:
-            raise DataError(
-                f"cannot change groups at rank {self._rank}: gradient accumulation is in progress; accumulate the same"
-                " number of batches from the start of each epoch, or set grouping.regroup=false"
-            )
-        if not stays:
+        if assignment.groups != [list(group.workers) for group in self._client.grouping.groups]:
+            if gradients.state.accumulating:
+                raise DataError(
+                    f"cannot change groups at rank {self._rank}: gradient accumulation is in progress; accumulate the"
+                    " same number of batches from the start of each epoch, or set grouping.regroup=false"
+                )
             if gradients.state.may_abandon:
                 gradients.abandon_step(is_lost=True)
             gradients.discard_reduced()
             gradients.state.leave_group()
             gradients.share.leave_group()
         self._settle()
-        self.site.leave_group(num_groups)
-
-    @property
-    def has_residuals(self) -> bool:
-        """Whether the groups that `leave_group` has left may have error-feedback residuals of their pushes."""
-        return self.site.may_push_gradients
-
-    def join_group(self) -> None:
-        """Pull the latest parameters, once all pushes of the old groups are applied. Collective over the workers."""
-        for hook in self.hooks:
-            hook.invalidate()
-        self.site.refresh()
-        for hook in self.hooks:
-            hook.after_refresh()
-
-    def enter_group(self) -> None:
-        """Start stepping in the new groups. Collective over the workers."""
-        self.site.enter_group()
+        self.site.regroup(assignment)
         self.reads.watch(is_split=len(self._client.grouping.groups) > 1)
 
     def flush(self) -> None:
         """Let the servers apply all that the group's local steps have changed. Collective over the workers."""
-        self.site.flush()
+        if local := self.site.local:
+            local.flush()
 
     def before_close(self, *, is_interrupted: bool) -> None:
         """Run before the worker leaves the job. Collective over the workers."""
-        self.site.before_close(is_interrupted=is_interrupted)
+        if local := self.site.local:
+            local.close(is_interrupted=is_interrupted)
         for hook in self.hooks:
             hook.before_close()
 
@@ -341,7 +326,7 @@ class Steps:
 
     def merge_groups(self) -> None:
         """Give every worker the same parameters and BatchNorm statistics during training. Collective over them."""
-        if not self.site.has_edits_to_keep():
+        if not (isinstance(self.site.update, ServerUpdate) and self.site.update.has_edits()):
             layers = (layer for model in self.models for layer in model.module.modules())
             norms = torch.nn.ModuleList(each for each in layers if isinstance(each, _NormBase))
             with torch.inference_mode(False):
@@ -356,8 +341,9 @@ class Steps:
         return True
 
     def _end_pushes(self) -> None:
-        self.site.leave_loop()
-        self.site.before_collective()
+        if local := self.site.local:
+            local.may_be_behind = True
+            local.before_collective()
         self._client.end_of_data()
 
     def _merge(self, buffers: BufferSync | None) -> None:
@@ -474,12 +460,10 @@ class Steps:
 
     def _miss_batch(self) -> None:
         self._metrics.miss_batch()
-        if not self._warned_unused:
-            logger.warning(
-                "the script computed no gradient for a batch, so that batch makes no update. If it reads batches ahead"
-                " instead of skipping them, it is saved only between epochs"
-            )
-            self._warned_unused = True
+        self.worker.notices.warn(
+            "the script computed no gradient for a batch, so that batch makes no update. If it reads batches ahead"
+            " instead of skipping them, it is saved only between epochs"
+        )
 
     def _check_not_lost(self) -> None:
         if self.gradients.state.is_lost and not self.gradients.state.gradient.computed:

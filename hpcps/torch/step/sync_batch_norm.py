@@ -10,9 +10,8 @@ send one too, so members that diverge get an error instead of waiting for each o
 from __future__ import annotations
 
 import enum
-import logging
 from collections.abc import Callable, Sequence
-from functools import cache, partial
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -29,7 +28,6 @@ from hpcps.worker.training_loop import TrainingLoop
 
 __all__ = ["SyncBatchNorms"]
 
-logger = logging.getLogger(__name__)
 
 _PLACE = RowFormat("operation", "layer", "batch_id")
 _NEGLIGIBLE_FRAC = 1e-12
@@ -65,7 +63,6 @@ class SyncBatchNorms(GradientHooks, StepHooks):
         self._loop = loop
         self._gradients = gradients
         self._num_sums = 1 + 2 * max(layer.num_features for layer in layers)
-        self._warn_once = cache(logger.warning)
         self._forwards = [_Forward(layer, partial(self._forward, index)) for index, layer in enumerate(layers)]
         for layer, forward in zip(layers, self._forwards, strict=True):
             vars(layer)["forward"] = forward
@@ -86,8 +83,8 @@ class SyncBatchNorms(GradientHooks, StepHooks):
     def _forward(self, index: int, run: Callable[[], Any]) -> Any:
         """Run a layer's own ``forward`` in training mode, with its call of ``batch_norm`` replaced."""
         loop = self._loop
-        if len(loop.client.grouping.groups) > 1 and loop.worker.worker_index == 0:
-            self._warn_once("with several groups, SyncBatchNorm uses the statistics of each group's batch")
+        if len(loop.client.grouping.groups) > 1:
+            loop.worker.notices.warn("with several groups, SyncBatchNorm uses the statistics of each group's batch")
         # An evaluation in training mode may run on some workers only.
         is_evaluation = loop.location or not (self._in_batch or torch.is_grad_enabled() or not loop.num_loaders)
         if is_evaluation or len(loop.client.group.workers) == 1:
@@ -147,9 +144,10 @@ class SyncBatchNorms(GradientHooks, StepHooks):
             means = total[1:] * (loss_scale / weight / count)
             return torch.from_numpy(means).view(sums.shape).to(sums.dtype).to(sums.device)
         if has_samples and total[0]:
-            self._warn_once(
+            self._loop.worker.notices.warn(
                 "this worker's batch has weight 0, so the gradient lacks its samples' effect on the statistics of"
-                " SyncBatchNorm"
+                " SyncBatchNorm",
+                is_local=True,
             )
         return torch.zeros_like(sums)
 

@@ -40,7 +40,6 @@ class DerivedState:
         worker: this worker.
         params: the parameters that the servers merge.
         untrained: returns the model's other parameters and its buffers, by name.
-        warn: logs a warning that all workers share.
         may_merge: selects among the untrained tensors.
     """
 
@@ -50,15 +49,12 @@ class DerivedState:
         params: Sequence[torch.Tensor],
         *,
         untrained: Callable[[], Mapping[str, torch.Tensor]],
-        warn: Callable[[str], None],
         may_merge: Callable[[torch.Tensor], bool] = lambda _: True,
     ) -> None:
         self._worker = worker
         self._client = worker.client
         self._untrained = untrained
-        self._warn = warn
         self._may_merge = may_merge
-        self._has_warned = False
         self._copies = ModelCopies(params, lambda: worker.metrics.num_steps)
         digests = self._gather({name: _digest([each]) for name, each in self._named().items()})
         self._local = {name for name in digests[0] if len({each.get(name) for each in digests}) > 1}
@@ -143,12 +139,12 @@ class DerivedState:
                 self._local.add(name)
             elif every["is_weight"].all() or len(groups) < len(workers):
                 chosen.append(tensor)
-            elif not self._has_warned:
-                self._has_warned = True
-                self._warn(
+            else:
+                self._worker.notices.warn(
                     f"the buffer {name} differs between the groups after their merge, as others like it may: groups of"
                     " one worker do not show whether it should be equal; if all ranks need the same values, broadcast"
-                    " them or pass --sync-mode sync"
+                    " them or pass --sync-mode sync",
+                    key="unequal buffer",
                 )
         return chosen
 

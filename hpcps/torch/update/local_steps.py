@@ -60,9 +60,7 @@ class LocalUpdate(WorkerUpdate):
         parameters = ShardParameters(params, lambda: [model.optimizer for model in models])
         self.merger = Merger(worker.client, parameters, num_optimizers=len(models))
         untrained = BufferSync(torch.nn.ModuleList([model.module for model in models]), params, worker)
-        self._derived = DerivedState(
-            worker, params, untrained=lambda: untrained.tensors, warn=self._warn, may_merge=self._is_derived
-        )
+        self._derived = DerivedState(worker, params, untrained=lambda: untrained.tensors, may_merge=self._is_derived)
         worker.client.report(ScriptEvent(text=_OWN_STATE))
         self.may_be_behind = False
         self._batch_frac = 0.0
@@ -162,7 +160,3 @@ class LocalUpdate(WorkerUpdate):
         if isinstance(tensor, torch.nn.Parameter):
             return True
         return self._worker.config.data.buffers == "mean" and tensor.dim() > 1 and is_whole(tensor)
-
-    def _warn(self, text: str) -> None:
-        if self._worker.worker_index == 0:
-            logger.warning("%s", text)

@@ -68,7 +68,7 @@ class ServerUpdate:
         self._addresses = [param.data_ptr() for param in self._params]
         stepped_like = self.reducer.shards if worker.roles.is_single_process else ()
         self._values = ShardValues(self._params, client.route.shards, stepped_like=stepped_like)
-        self._replicas = Replicas(client, (), self._params)
+        self._replicas = Replicas(worker, (), self._params)
         if (device := self.reducer.device) is not None and any(is_encoded(each.codec) for each in client.route.shards):
             client.compression.use_device(choose_encoder(device, where=worker.config.compression.where))
         self._has_found_edits = False
@@ -159,8 +159,8 @@ class ServerUpdate:
         self._client.wait_for_workers("the servers to take the state of an optimizer")
 
     def has_edits(self) -> bool:
-        """Return whether the script has changed weights since the last pull responses, as far as this worker sees."""
-        return bool(self._values.find_edits())
+        """Whether a pull would overwrite weights that a script has swapped in. Collective over the workers."""
+        return bool(self._client.gather([bool(self._values.find_edits())], "the other workers to evaluate").any())
 
     def settle(self) -> None:
         self._upload_edits()
@@ -193,10 +193,10 @@ class ServerUpdate:
 
         Returns: per parameter, whether it is updated; it is not if the script removed its gradient.
         """
-        own = self._client.own_shards(optimizer_index)
-        for index in () if self._sharded else {piece.tensor for shard in own for piece in shard.pieces}:
-            if present[index] and (gradient := self._params[index].grad) is not None:
-                (densify_ if gradient.is_sparse else torch.Tensor.copy_)(self.reducer.views[index], gradient)
+        if not self._sharded:
+            for index in {piece.tensor for shard in self._client.own_shards(optimizer_index) for piece in shard.pieces}:
+                if present[index] and (gradient := self._params[index].grad) is not None:
+                    (densify_ if gradient.is_sparse else torch.Tensor.copy_)(self.reducer.views[index], gradient)
         return [each and param.grad is not None for each, param in zip(present, self._params, strict=True)]
 
     def _encode(self, optimizer_index: int) -> Mapping[int, Encoded]:
@@ -248,8 +248,9 @@ class ServerUpdate:
             self._addresses = addresses
         changed = self._values.find_edits()
         self._values.wait_uploads()
-        for shard in self._client.route.shards if self._worker.roles.is_single_process else ():
-            self._values.read(shard.key)
+        if self._worker.roles.is_single_process:
+            for shard in self._client.route.shards:
+                self._values.read(shard.key)
         if changed and ((self._overlap > 0 and self._has_pushed) or len(self._client.grouping.groups) > 1):
             raise DataError(
                 f"cannot step at rank {self._worker.rank}: the script changed weights by itself, and the servers have"

@@ -48,13 +48,13 @@ class WorkerUpdate:
         self._models = models
         self._hooks = hooks
         self.reducer = reducer
-        self._replicas = Replicas(worker.client, models, reducer.params)
+        self._replicas = Replicas(worker, models, reducer.params)
         self.transfer = StateTransfer(worker, models, reducer)
 
     def begin(self, *, params: bool = True) -> None:
         """Give all workers the first worker's optimizer state, and its parameters. Collective over the workers."""
         if self._worker.num_workers > 1:
-            Replicas(self._client, self._models, self.reducer.params, everyone=True).copy_from(params=params)
+            Replicas(self._worker, self._models, self.reducer.params, everyone=True).copy_from(params=params)
             self._replicas.note_step()
 
     def share_state(self) -> None:

@@ -27,6 +27,7 @@ from hpcps.torch.model.trained_model import TrainedModel
 from hpcps.torch.model.write_watch import bit_sum
 from hpcps.torch.state.serialization import pack_tree, unpack_tree
 from hpcps.worker.client import Array, WorkerClient
+from hpcps.worker.context import WorkerContext
 
 __all__ = ["Replicas", "broadcast_tensors"]
 
@@ -49,13 +50,13 @@ class Replicas:
     """The replicas in this worker's group. All methods but ``due_checksum`` and ``note_step`` are collective.
 
     Args:
-        client: this worker's client.
+        worker: this worker.
         models: the models whose optimizers run on the workers.
         trained: the trainable parameters; this is the reducer's list, which grows in place.
         everyone: the replicas are those of all workers instead.
     """
 
-    client: WorkerClient
+    worker: WorkerContext
     models: Sequence[TrainedModel]
     trained: Sequence[torch.Tensor]
     _: KW_ONLY
@@ -65,7 +66,7 @@ class Replicas:
         self._num_steps = self._next_check = 0
         self._repaired = -REPAIR_STEPS
         self._versions = 0
-        self._warned = False
+        self.client = self.worker.client
         self.have_diverged = False
         """Whether the script has ever made the replicas differ."""
 
@@ -100,7 +101,7 @@ class Replicas:
         """Make the replicas equal after `differ` returned True, unless it is rounding and the last repair is recent."""
         if not self.have_diverged and not self._is_rounding():
             self.have_diverged = True
-            self._warn(
+            self.worker.notices.warn(
                 "the workers' parameters differ by more than rounding, so the script changes weights or gradients"
                 " differently on each; from now on they are compared in every step and reset to the first worker's"
             )
@@ -152,7 +153,7 @@ class Replicas:
             structure = pack_tree(_map_tensors(own, lambda tensor: _to_meta(tensor, tensors)))
         except ConfigError as error:
             structure = b""
-            self._warn(f"workers cannot copy each other's optimizer state: {error}")
+            self.worker.notices.warn(f"workers cannot copy each other's optimizer state: {error}")
         theirs = self._broadcast_bytes(structure)
         if not theirs:
             return
@@ -188,11 +189,6 @@ class Replicas:
 
     def _count_versions(self) -> int:
         return sum(param._version for param in self.trained)
-
-    def _warn(self, text: str) -> None:
-        if not self._warned and self.client.rank == self.client.roles.workers[0]:
-            logger.warning("%s", text)
-        self._warned = True
 
 
 def broadcast_tensors(client: WorkerClient, tensors: Sequence[torch.Tensor], *, everyone: bool = True) -> None:

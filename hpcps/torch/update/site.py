@@ -16,6 +16,7 @@ from hpcps.core.events import OptimizerEvent
 from hpcps.core.layout import TensorSpec
 from hpcps.errors import ConfigError
 from hpcps.policy.optimizer_place import OptimizerFacts, place_optimizer
+from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.torch.device.devices import available_memory
 from hpcps.torch.gradient.hooks import StepHooks
 from hpcps.torch.model.portability import check_not_shared, for_servers
@@ -93,6 +94,11 @@ class UpdateSite:
         return self._place.on_servers
 
     @property
+    def local(self) -> LocalUpdate | None:
+        """The update, while it makes local steps."""
+        return self.update if isinstance(self.update, LocalUpdate) else None
+
+    @property
     def server_reason(self) -> str:
         """Why the job `has_fixed_layout`, for errors."""
         return self._place.reason if self._place.on_servers else "hybrid mode may form several groups"
@@ -130,18 +136,15 @@ class UpdateSite:
                 f" {remedy}"
             )
 
-    def leave_group(self, num_groups: int) -> None:
-        """Prepare for a new generation of ``num_groups`` groups."""
+    def regroup(self, assignment: BatchAssignment) -> None:
+        """Leave the present groups, and start stepping in those that an assignment names."""
         if isinstance(self.update, ServerUpdate):
             self.update.leave_group()
-        elif isinstance(self.update, LocalUpdate) or (num_groups > 1 and self._place.steps_locally):
+        elif self.local or (len(assignment.groups) > 1 and self._place.steps_locally):
             self.update.finish()
             self._level_clocks()
-
-    def refresh(self) -> None:
-        """Pull the latest parameters if the servers run the optimizer, once all pushes are applied."""
-        if isinstance(self.update, ServerUpdate):
-            self.update.refresh()
+        self._client.adopt(assignment, refresh=self._refresh, has_residuals=self.may_push_gradients)
+        self.enter_group()
 
     def enter_group(self) -> None:
         """Start stepping in the new groups."""
@@ -158,33 +161,16 @@ class UpdateSite:
             state.expire()
         self.close()
 
-    def flush(self) -> None:
-        """With local steps, let the servers apply all that the group has changed. Collective over the workers."""
-        if isinstance(self.update, LocalUpdate):
-            self.update.flush()
-
-    def has_edits_to_keep(self) -> bool:
-        """Whether a pull would overwrite weights that a script has swapped in. Collective over the workers."""
-        if not isinstance(self.update, ServerUpdate):
-            return False
-        return bool(self._client.gather([self.update.has_edits()], "the other workers to evaluate").any())
-
-    def leave_loop(self) -> None:
-        """Run when the script has left a training loop early."""
-        if isinstance(self.update, LocalUpdate):
-            self.update.may_be_behind = True
-
-    def before_collective(self) -> None:
-        """Run before the script waits for all workers."""
-        if isinstance(self.update, LocalUpdate):
-            self.update.before_collective()
-
-    def before_close(self, *, is_interrupted: bool) -> None:
-        """Run before the worker leaves the job."""
-        if isinstance(self.update, LocalUpdate):
-            self.update.close(is_interrupted=is_interrupted)
-
     # --- internals -------------------------------------------------------------------------------------
+
+    def _refresh(self) -> None:
+        """Pull the latest values that the servers update, once all pushes of the old groups are applied."""
+        for hook in self.hooks:
+            hook.invalidate()
+        if isinstance(self.update, ServerUpdate):
+            self.update.refresh()
+        for hook in self.hooks:
+            hook.after_refresh()
 
     def _level_clocks(self) -> None:
         """Advance ``job.clock`` to that of the group with the most steps."""

@@ -276,8 +276,10 @@ def test_groups_that_would_split_a_step_are_refused() -> None:
 
 def test_a_worker_never_goes_back_to_older_groups() -> None:
     def worker(job: Job) -> None:
-        assert job.loop.adopt(order(1))
-        assert not job.loop.adopt(order(1))
+        job.loop.adopt(order(1))
+        adopted = job.loop.client.grouping
+        job.loop.adopt(order(1))
+        assert adopted.generation == 1 and job.loop.client.grouping is adopted
         job.loop.adopt(order(0))
 
     with pytest.raises(ProtocolError, match="cannot go back to grouping 0 at rank 1: it is already in grouping 1"):
