@@ -85,7 +85,7 @@ class WorkerCollectives:
     def gather_named(self, what: str, **fields: float | list[Any]) -> Rows:
         """All-gather named numbers, or lists of numbers, from all workers."""
         row_format = RowFormat.of(fields)
-        return row_format.unpack(self.gather(row_format.pack(fields), what))
+        return row_format.unpack(self.gather(row_format.pack(**fields), what))
 
     def gather_group(self, row: Sequence[float], what: str) -> Array:
         """All-gather one row per member. In a group of all workers this counts as a collective of all workers."""

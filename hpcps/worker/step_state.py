@@ -395,9 +395,8 @@ class StepState:
         fields = {name: getattr(gradient, name) for name in _SHARED_FIELDS}
         fields |= {"batch_id": batch_id, "skipped": self._skipped, **row}
         self._skipped = 0.0
-        if not self._format.fits(fields):  # the facts change with the place of the optimizer and with the group
-            self._format = RowFormat.of(fields)
-        own = self._format.pack(fields)
+        self._format = RowFormat.of(fields)  # the facts change with the place of the optimizer and with the group
+        own = self._format.pack(**fields)
         head_elems = len(totals) + len(present)
         summary = np.zeros(head_elems + num_members * len(own))
         summary[:head_elems] = [*totals, *present]

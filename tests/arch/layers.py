@@ -82,7 +82,7 @@ LIBRARIES = {
     " embedding.convert checkpoint.script_state checkpoint.export runtime.features runtime.job runtime.models",
     "h5py": "files.hdf5_file telemetry.step_tables torch.hdf5.checks torch.hdf5.samples",
     "pyarrow": "torch.files.cells torch.files.dataset torch.files.index torch.files.source"
-    " torch.files.reader torch.files.table torch.files.text",
+    " torch.files.parquet torch.files.paths torch.files.reader torch.files.table torch.files.text",
     "cupy": "kernels.gpu",
     "numpy": "policy kernels transport files protocol exchange comm compression telemetry worker server torch"
     " checkpoint embedding demo ddp forecast coordinator",

@@ -152,7 +152,7 @@ class Reduction:
         row_format = RowFormat.of(fields)
         summary = np.zeros(len(present) + len(workers) * row_format.width)
         summary[: len(present)], table = present, summary[len(present) :].reshape(len(workers), -1)
-        table[workers.index(self._client.rank)] = row_format.pack(fields)
+        table[workers.index(self._client.rank)] = row_format.pack(**fields)
         reducer.wait([self._client.allreduce(summary)])
         rows = row_format.unpack(table)
         divisor = self._scale * len(workers) if is_divided else float(rows["batch_frac"].sum()) or 1.0

@@ -129,8 +129,7 @@ def read_costs(dataset: Dataset[Any], cost: Cost, num_samples: int) -> SampleCos
 
 
 def _values(dataset: Dataset[Any], column: Column, num_samples: int, *, what: str) -> Any:
-    if isinstance(column, int) and reads_like(dataset, TensorDataset):
-        _check_index(column, len(dataset.tensors), what=what)
+    if isinstance(column, int) and reads_like(dataset, TensorDataset) and abs(column) < len(dataset.tensors):
         return dataset.tensors[column]
     if callable(column):
         return [column(dataset[index]) for index in range(num_samples)]
@@ -183,14 +182,6 @@ def _field(sample: Any, column: str | int, index: int, *, what: str) -> Any:
             f"cannot read the {what} of sample {index}: a {type(sample).__name__} has no field {column!r}; pass the key"
             " of a dict sample, an index into a tuple sample, or a function of the sample"
         ) from error
-
-
-def _check_index(column: int, count: int, *, what: str) -> None:
-    if not -count <= column < count:
-        raise DataError(
-            f"cannot read the {what} of each sample: the dataset has {count} tensors, got index {column}; pass the"
-            " index of the column"
-        )
 
 
 def column_means(columns: Floats) -> Floats:

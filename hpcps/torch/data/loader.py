@@ -22,11 +22,12 @@ from hpcps.runtime.job import Job
 from hpcps.torch.data.costs import Cost, SampleIndices, read_costs
 from hpcps.torch.data.epochs import Batch, EpochRunner, Rows
 from hpcps.torch.data.file_batches import FileBatches
-from hpcps.torch.data.micro_batches import MicroBatcher, MicroCollate, check_micro_batch, rows_of_parts
+from hpcps.torch.data.micro_batches import MicroBatcher, check_micro_batch, rows_of_parts
 from hpcps.torch.data.orders import NUM_FILLERS, EpochSampler
 from hpcps.torch.data.sampler import BalancedBatchSampler, JobSplitter
 from hpcps.torch.data.samples import DatasetProbe, digest_samples, is_built_in, reads_like, without_bypass
-from hpcps.torch.data.stream import Stream, StreamCheck, StreamProbe, WatchedStream
+from hpcps.torch.data.stream import Stream
+from hpcps.torch.data.stream_probe import StreamProbe, WatchedStream
 from hpcps.torch.device.devices import accelerator, cpu_default_device
 from hpcps.torch.files.dataset import FileDataset
 from hpcps.torch.files.table import Table, to_tensors
@@ -267,7 +268,8 @@ class DistributedLoader(DataLoader[Any]):
 
     def _batches(self) -> Generator[Any]:
         if self._files is not None:
-            read_files = partial(self._files.read, collate=self._collate_columns, num_threads=self.num_workers)
+            collate = self._in_parts(self._collate_columns)
+            read_files = partial(self._files.read, collate=collate, num_threads=self.num_workers)
             yield from self._runner.run(read_files, lookahead=0, rows=self._rows)
         elif self._splitter is None:
             yield from self._runner.run(self._read_stream, lookahead=0, rows=self._rows)
@@ -276,47 +278,33 @@ class DistributedLoader(DataLoader[Any]):
             read = self._read_with_torch if self.num_workers or self.pin_memory else self._read_here
             yield from self._splitter.iterate(read, lookahead=lookahead, rows=self._rows)
 
-    def _collate(self) -> Callable[[Sequence[Any]], Any]:
-        collate = partial(_collate_samples, self.collate_fn)
-        return collate if self._micro is None else MicroCollate(collate, self._micro.cutter)
+    def _in_parts(self, collate: Callable[[Any], Any]) -> Callable[[Any], Any]:
+        """Let a function that makes a batch make the micro-batches instead, if the loader has any."""
+        return collate if self._micro is None else partial(self._micro.cutter.cut, collate)
 
     def _collate_columns(self, table: Table) -> Any:
-        def collate(part: Table) -> Any:
-            collate_fn: Any = self.collate_fn
-            batch = to_tensors(part) if collate_fn is None else collate_fn(to_tensors(part))
-            return pin_batch(batch) if self.pin_memory and accelerator() else batch  # type: ignore[no-untyped-call]
-
-        if self._micro is None:
-            return collate(table)
-        parts = [table[each] for each in self._micro.cutter.cut(len(table))]
-        return [(len(part), collate(part)) for part in parts]
+        collate_fn: Any = self.collate_fn
+        batch = to_tensors(table) if collate_fn is None else collate_fn(to_tensors(table))
+        return pin_batch(batch) if self.pin_memory and accelerator() else batch  # type: ignore[no-untyped-call]
 
     def _read_stream(self, epoch: Epoch) -> Iterator[Batch]:
         seeds = np.random.SeedSequence((self._loop.config.seed, self._index, epoch.number))
         size = cast(int, self.batch_size)
         samples = cast(Iterable[Any], self.dataset)
         is_shared = self._loop.worker.num_workers > 1
-        seed = check = watched = None
+        watched = None
         if self._stream_probe.is_started or (is_shared and self._check_samples):
             samples = watched = WatchedStream(samples, size=size, start=self._loop.first_position(epoch))
             self._stream_probe.watch(watched, epoch.number)
-        if is_shared:
-            seed = int(seeds.generate_state(1)[0])
-            check = StreamCheck(self._loop.client, epoch, global_batch=size, watched=watched)
-        stream = Stream(samples, spare=NUM_FILLERS, seed=seed, check=check)
-        min_size = size if self.drop_last else 1
-        return stream.read(self._loop, epoch, collate=self._collate(), min_size=min_size)
+        stream = Stream(samples, spare=NUM_FILLERS, seed=int(seeds.generate_state(1)[0]) if is_shared else None)
+        collate = self._in_parts(partial(_collate_samples, self.collate_fn))
+        return stream.read(self._loop, epoch, collate=collate, size=size, drop_last=self.drop_last, watched=watched)
 
     def _read_here(self, epoch: Epoch) -> Iterator[Batch]:
-        dataset = without_bypass(self.dataset)
+        fetch = self._in_parts(partial(_fetch, without_bypass(self.dataset), self.collate_fn))
         for indices in self._balanced.arrays():
             began_s = time.monotonic()
-            if self._micro is None:
-                batch = _fetch(dataset, indices, self.collate_fn)
-            else:
-                parts = [indices[each] for each in self._micro.cutter.cut(len(indices))]
-                batch = [(len(part), _fetch(dataset, part, self.collate_fn)) for part in parts]
-            yield batch, time.monotonic() - began_s
+            yield fetch(indices), time.monotonic() - began_s
 
     def _read_with_torch(self, epoch: Epoch) -> Iterator[Batch]:
         assert self._splitter is not None
@@ -326,7 +314,7 @@ class DistributedLoader(DataLoader[Any]):
             without_bypass(self.dataset),
             batch_sampler=self._balanced,
             num_workers=self.num_workers,
-            collate_fn=self._collate(),
+            collate_fn=self._in_parts(partial(_collate_samples, self.collate_fn)),
             pin_memory=self.pin_memory,
             worker_init_fn=self._loop.wrap_worker_init(self.worker_init_fn),
             generator=torch.Generator().manual_seed(int(seeds[-1])),
@@ -338,7 +326,7 @@ class DistributedLoader(DataLoader[Any]):
             yield batch, 0.0
 
 
-def _fetch(dataset: Dataset[Any], indices: SampleIndices, collate_fn: Callable[[list[Any]], Any] | None) -> Any:
+def _fetch(dataset: Dataset[Any], collate_fn: Callable[[list[Any]], Any] | None, indices: SampleIndices) -> Any:
     if reads_like(dataset, TensorDataset) and collate_fn is None and indices[indices.argmin()] >= 0:
         chosen = torch.from_numpy(indices)
         return [tensor.index_select(0, chosen.to(tensor.device)) for tensor in dataset.tensors]
@@ -350,9 +338,7 @@ def _fetch(dataset: Dataset[Any], indices: SampleIndices, collate_fn: Callable[[
 
 def _collate_samples(collate_fn: Callable[[list[Any]], Any] | None, samples: Sequence[Any]) -> Any:
     """Pass the samples as a list to the script's collate function, or else to torch's."""
-    if collate_fn is not None:
-        return collate_fn(list(samples))
-    return torch.utils.data.default_collate(list(samples))
+    return (torch.utils.data.default_collate if collate_fn is None else collate_fn)(list(samples))
 
 
 def _num_samples(dataset: Any) -> int:

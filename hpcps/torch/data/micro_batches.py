@@ -24,7 +24,7 @@ from hpcps.torch.device.devices import memory_meter
 from hpcps.torch.step.steps import Steps
 from hpcps.worker.step_state import MicroBatch, Phase
 
-__all__ = ["MicroBatches", "MicroBatcher", "MicroCollate", "Parts", "check_micro_batch", "rows_of_parts"]
+__all__ = ["MicroBatches", "MicroBatcher", "Parts", "check_micro_batch", "rows_of_parts"]
 
 logger = logging.getLogger(__name__)
 
@@ -80,22 +80,11 @@ class Cutter:
         self._sizes[0] = size
         self._sizes[1] = min_size
 
-    def cut(self, count: int) -> list[slice]:
-        """Return the micro-batches of ``count`` samples."""
+    def cut(self, collate: Callable[[Any], Any], samples: Any) -> Parts:
+        """Collate each micro-batch of some samples by itself, so that it is padded to its own longest sample."""
         size, min_size = self._sizes.tolist()
-        return cut_micro_batches(count, size, min_size=min_size)
-
-
-class MicroCollate:
-    """Collates each micro-batch of a local batch by itself, so that it is padded to its own longest sample."""
-
-    def __init__(self, collate: Callable[[Sequence[Any]], Any], cutter: Cutter) -> None:
-        self._collate = collate
-        self._cutter = cutter
-
-    def __call__(self, samples: Sequence[Any]) -> Parts:
-        samples = list(samples)
-        return [(len(samples[each]), self._collate(samples[each])) for each in self._cutter.cut(len(samples))]
+        parts = (samples[each] for each in cut_micro_batches(len(samples), size, min_size=min_size))
+        return [(len(part), collate(part)) for part in parts]
 
 
 class MicroBatcher:

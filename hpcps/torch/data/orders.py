@@ -13,7 +13,7 @@ import itertools
 import operator
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
-from typing import Any, Protocol, cast
+from typing import Any, TypeAlias, cast
 
 import msgspec
 import numpy as np
@@ -53,20 +53,6 @@ _MAX_WHOLE_SAMPLES = 2**26
 """An epoch of up to this many samples (512 MiB of indices) is drawn at once."""
 
 
-class Order(Protocol):
-    """One epoch's samples, the same on every worker."""
-
-    @property
-    def digest(self) -> str:
-        """A hash of the first samples."""
-
-    def locate(self, assignment: BatchAssignment, *, min_size: int) -> tuple[BatchAssignment, SampleIndices]:
-        """Return the assignment with its actual sizes, and the samples of the worker's group."""
-
-    def fillers(self, assignment: BatchAssignment) -> SampleIndices:
-        """Return samples for a worker that has none in a training batch."""
-
-
 class Permutation:
     """An order that every worker computes from the job's seed.
 
@@ -81,12 +67,15 @@ class Permutation:
 
     @property
     def digest(self) -> str:
+        """A hash of the first samples."""
         return hashlib.sha256(self._indices[:CHUNK_BATCHES].tobytes()).hexdigest()[:16]
 
     def locate(self, assignment: BatchAssignment, *, min_size: int) -> tuple[BatchAssignment, SampleIndices]:
+        """Return the assignment with its actual sizes, and the samples of the worker's group."""
         return assignment, self._indices[assignment.group_start : assignment.group_start + assignment.group_count]
 
     def fillers(self, assignment: BatchAssignment) -> SampleIndices:
+        """Return samples for a worker that has none in a training batch."""
         first = min(assignment.start, max(0, self._num_used - NUM_FILLERS))
         return self._indices[first : first + NUM_FILLERS]
 
@@ -148,6 +137,7 @@ class DrawnOrder:
             self._draw(CHUNK_BATCHES)
 
     def locate(self, assignment: BatchAssignment, *, min_size: int) -> tuple[BatchAssignment, SampleIndices]:
+        """As `Permutation.locate`."""
         start = assignment.group_start
         stop = assignment.group_start + assignment.group_count
         if stop > self.length or assignment.batch_start >= self.length:
@@ -163,6 +153,7 @@ class DrawnOrder:
         return assignment, spanned[start - first * self._size : stop - first * self._size]
 
     def fillers(self, assignment: BatchAssignment) -> SampleIndices:
+        """As `Permutation.fillers`."""
         return np.resize(self._batches[assignment.batch_start // self._size][:NUM_FILLERS], NUM_FILLERS)
 
     def _scale(self, assignment: BatchAssignment, min_size: int) -> tuple[BatchAssignment, SampleIndices]:
@@ -211,6 +202,10 @@ class DrawnOrder:
         self.num_samples += sum(map(len, chunk))
         if len(chunk) < num_batches:
             self.length = self._num_drawn * self._size if self._varies else self.num_samples
+
+
+Order: TypeAlias = Permutation | DrawnOrder
+"""One epoch's samples, the same on every worker."""
 
 
 def _to_indices(batch: Sequence[int]) -> SampleIndices:

@@ -8,10 +8,12 @@ from dataclasses import KW_ONLY, InitVar, dataclass, field
 from functools import partial
 from typing import Any, TypeVar
 
+from msgspec.structs import replace
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from hpcps.core.config import MAX_PLAN_BATCHES
 from hpcps.errors import DataError
+from hpcps.policy.assign import assign_samples
 from hpcps.protocol.batch_messages import STREAM_SAMPLES, BatchAssignment
 from hpcps.protocol.order_messages import OrderDigest
 from hpcps.runtime.job import Job
@@ -20,7 +22,7 @@ from hpcps.torch.data.epochs import Batch, EpochRunner, Reader, Rows
 from hpcps.torch.data.orders import NUM_FILLERS, DrawnOrder, Order, OrderSource
 from hpcps.torch.data.samples import DatasetProbe
 from hpcps.torch.device.rng import read_random, write_random
-from hpcps.worker.batch_work import BatchWork, SampleSelector
+from hpcps.worker.batch_work import BatchWork
 from hpcps.worker.epoch import Epoch
 
 __all__ = ["BalancedBatchSampler", "JobSplitter"]
@@ -200,7 +202,6 @@ class JobSplitter:
         if self.global_batch is not None and self.global_batch < 1:
             raise DataError(f"cannot use a global batch of {self.global_batch}; need at least 1")
         self._loop = loop = job.loop
-        self._selector = SampleSelector(loop.config.partition)
         self._unclaimed: _Reading | None = None
         self._order_digest = ""
         self.order_settings = ""
@@ -322,8 +323,11 @@ class JobSplitter:
         own = group[first : first + assignment.count]
         if self.costs is not None and assignment.fixed_s:
             costs = self.costs.of(group, assignment.cost_weights)
-            assignment, mine = self._selector.select(assignment, costs)
+            least = self._loop.config.partition.min_batch_size
+            members = assign_samples(costs, assignment.fixed_s, assignment.unit_s, caps=assignment.caps, least=least)
+            mine = members == assignment.member
             own = group[mine]
+            assignment = replace(assignment, count=len(own))
             work = BatchWork(own=float(costs[mine].sum()), group=float(costs.sum()), features=self.costs.sums(own))
         reading.epoch.add(assignment, work)
         return reading.order.fillers(nominal) if self.train and not own.size else own

@@ -193,7 +193,9 @@ def _generators_of(dataset: object) -> list[Any]:
     queue = [dataset]
     for value in queue:
         is_data = type(value) in (list, tuple, dict, set) and len(value) > _MAX_ITEMS  # type: ignore[arg-type]
-        for each in () if is_data or len(queue) > _MAX_OBJECTS else gc.get_referents(value):
+        if is_data or len(queue) > _MAX_OBJECTS:
+            continue
+        for each in gc.get_referents(value):
             if not issubclass(type(each), _LEAVES) and id(each) not in seen:
                 seen.add(id(each))
                 queue.append(each)

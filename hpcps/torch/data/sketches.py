@@ -50,7 +50,9 @@ _WEIGHTS = (_WHOLE_WEIGHTS + _MAX_ELEMS) / (np.e * _MAX_ELEMS)
 def sketch_of(samples: Sequence[Any]) -> Sketch:
     """Return a number for each number, text and array in some samples."""
     sketch: Sketch = {}
-    for name, numbers in _fields(samples, "sample", _MAX_DEPTH) if samples else ():
+    if not samples:
+        return sketch
+    for name, numbers in _fields(samples, "sample", _MAX_DEPTH):
         sketch[name] = sketch[name] + numbers if name in sketch else numbers
     return sketch
 
@@ -181,7 +183,8 @@ def _of_one_form(values: Sequence[Any], name: str, depth: int) -> _Fields:
     elif isinstance(first, str | bytes | bytearray):
         yield name, np.fromiter(map(_hash_text if isinstance(first, str) else zlib.crc32, values), np.float64)
     elif isinstance(first, np.ndarray) and first.dtype.hasobject:
-        yield from _fields([each.tolist() for each in values], name, depth - 1) if depth else ()
+        if depth:
+            yield from _fields([each.tolist() for each in values], name, depth - 1)
     elif isinstance(first, float | np.number | np.ndarray | torch.Tensor):
         yield name, project_rows(_stacked(values))
     elif hasattr(type(first), "__array__") or hasattr(type(first), "__array_interface__"):

@@ -1,32 +1,26 @@
-"""Finds the files of a dataset, its columns and its blocks. Its size grows with the files, not with their rows."""
+"""The columns and the blocks of a dataset's files. Its size grows with the files, not with their rows."""
 
 from __future__ import annotations
 
 import glob
-import gzip
 import hashlib
-import itertools
-import re
-import sys
 import zlib
-from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
-from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeAlias
 
 import pyarrow as pa
-import pyarrow.parquet as pq
-from pyarrow.fs import LocalFileSystem
 
 from hpcps.errors import DataError
 from hpcps.torch.files.cells import form_of
 from hpcps.torch.files.columns import Column, Fields, find_name, to_fields
 from hpcps.torch.files.order import Part, Selection
-from hpcps.torch.files.source import MAX_BLOCK_BYTES, Block, Rows, Source
+from hpcps.torch.files.parquet import ParquetSource
+from hpcps.torch.files.paths import find_files, partitions
+from hpcps.torch.files.source import Block, Source
 from hpcps.torch.files.text import TextOptions, TextSource
 
 __all__ = ["FileIndex"]
@@ -36,19 +30,6 @@ RunCounts: TypeAlias = Callable[[list[Callable[[], tuple[int, int]]]], Iterable[
 
 _HEAD_BYTES = 1 << 14
 _PIECE_ROWS = 1 << 14
-_TABLE_LOGS = {
-    "_delta_log": "Delta Lake",
-    "metadata/*.metadata.json": "Iceberg",
-    ".hoodie": "Hudi",
-    "_spark_metadata": "Spark streaming",
-}
-"""Beside such a log, a folder keeps files that were replaced or never committed."""
-
-_BLOCKS_PER_LANE = 8
-"""More blocks shuffle better, and fewer parse the footer less often."""
-_WHOLE_PIECES = 4
-"""A row group of up to this many pieces is read at once: its pages and dictionaries would take as much memory."""
-_OPTIONS = {"buffer_size": 1 << 16, "pre_buffer": False, "page_checksum_verification": True}
 
 
 class FileIndex:
@@ -65,8 +46,8 @@ class FileIndex:
         self, paths: Iterable[Any], fields: Fields, options: TextOptions, *, num_lanes: int, buffer_rows: int
     ) -> None:
         given = [Path(path).expanduser() for path in paths]
-        self.files = files = _find_files(given)
-        sources = [_open(path, options, fields, keys) for path, keys in zip(files, _partitions(files), strict=True)]
+        self.files = files = find_files(given)
+        sources = [_open(path, options, fields, keys) for path, keys in zip(files, partitions(files), strict=True)]
         self.digest = hashlib.sha256(b"".join(source.digest for source in sources)).hexdigest()
         sources = [source for source in sources if source.header]
         if not sources:
@@ -112,67 +93,6 @@ class FileIndex:
                 self._blocks.append((source, Block(span, range(row, row := row + num_rows), line)))
                 line += num_lines
         self.is_counted = True
-
-
-def _find_files(paths: Sequence[Path]) -> list[Path]:
-    """Expand directories and patterns, each in natural order: day_2 comes before day_10."""
-    files = [file for path in paths for file in ([path.absolute()] if path.is_file() else _expand(path))]
-    if not files:
-        raise DataError("cannot make a FileDataset of no files; pass all files on every worker")
-    file, num_times = Counter(files).most_common(1)[0]
-    if num_times > 1:
-        raise DataError(f"cannot read {file}: it is listed {num_times} times, which repeats its samples; list it once")
-    return files
-
-
-def _expand(pattern: Path) -> list[Path]:
-    """List a folder or a pattern, without the files and folders that start with a dot or an underscore."""
-    named = [part for part in pattern.parts if part.startswith("_")]
-
-    def is_wanted(name: str) -> bool:
-        return not name.startswith("_") or any(fnmatchcase(name, part) for part in named)
-
-    matches = [pattern] if pattern.exists() else map(Path, glob.glob(str(pattern), recursive=True))
-    files = {file for match in matches if all(map(is_wanted, match.parts)) for file in _files_in(match.absolute())}
-    if not files:
-        raise DataError(f"cannot read {pattern}: there is no such file; pass files, directories or patterns")
-    folders = {folder for parent in {file.parent for file in files} for folder in (parent / "_").resolve().parents}
-    for folder, log in itertools.product(sorted(folders), _TABLE_LOGS):
-        if any(folder.glob(log)):
-            raise DataError(
-                f"cannot read {pattern}: {folder} is a table of {_TABLE_LOGS[log]}, which keeps deleted rows;"
-                " write its current rows to a new folder, or pass a list of its current files"
-            )
-    return sorted(
-        files, key=lambda path: [(re.sub(r"\d+", lambda n: n[0].zfill(24), each), each) for each in path.parts]
-    )
-
-
-def _files_in(path: Path) -> list[Path]:
-    if not path.is_dir():
-        return [path]
-    import pyarrow.dataset as ds  # only where needed: it loads pandas
-
-    try:
-        files = [Path(each) for each in ds.dataset(path, schema=pa.schema([])).files]
-    except OSError as error:
-        raise DataError(f"cannot list {path}: {error}; make it readable on every host") from error
-    # Arrow omits a link whose target is gone. Listing it makes that an error.
-    names = glob.iglob("**/[!_]*", root_dir=path, recursive=True)
-    return files + [path / name for name in names if not (path / name).exists()]
-
-
-def _partitions(files: Sequence[Path]) -> list[dict[str, str | None]]:
-    """Return the values that each file's folders name, as in day=7/part-0.parquet. They stay text, as in a CSV file."""
-    if not any("=" in str(file.parent) for file in files):
-        return [{}] * len(files)
-    import pyarrow.dataset as ds
-
-    paths = list(map(str, files))
-    options = ds.FileSystemFactoryOptions(partitioning=ds.HivePartitioning.discover())
-    names = ds.FileSystemDatasetFactory(LocalFileSystem(), paths, ds.ParquetFileFormat(), options).inspect(fragments=0)
-    partitioning = ds.HivePartitioning(pa.schema(dict.fromkeys(names.names, pa.string())))
-    return [ds.get_partition_keys(partitioning.parse(path)) for path in paths]
 
 
 def _open(path: Path, options: TextOptions, fields: Fields, partition: Mapping[str, str | None]) -> Source:
@@ -238,56 +158,3 @@ def _forms(name: str, column: Column, sources: Sequence[Source]) -> dict[str, Pa
         with suppress(pa.ArrowInvalid):
             return {form_of(pa.array(values.values(), pa.string()).cast(number).type): min(values)}
     return {"hash": min(values)}
-
-
-# Parquet files. A block is a run of row groups, of which only the needed columns are read, a page at a time.
-
-
-class ParquetSource(Source):
-    """A Parquet file. Of its footer, only the names, forms and row counts stay in memory."""
-
-    def __init__(self, path: Path, *, is_gzip: bool) -> None:
-        super().__init__(path, is_gzip=is_gzip)
-        with self._open("") as file:
-            self.header = [sys.intern(name) for name in file.schema_arrow.names]
-            sizes = [file.metadata.row_group(index).num_rows for index in range(file.num_row_groups)]
-            # pandas gives the columns of an empty frame arbitrary types.
-            forms = (sys.intern(form_of(each)) if any(sizes) else "null" for each in file.schema_arrow.types)
-            self.forms = dict(zip(self.header, forms, strict=True))
-        self._starts = [0, *itertools.accumulate(sizes)]
-
-    def spans(self, lane_bytes: int) -> list[range]:
-        groups = range(len(self._starts) - 1)
-        block_bytes = self.num_bytes if self.is_gzip else min(MAX_BLOCK_BYTES, lane_bytes // _BLOCKS_PER_LANE)
-        step = max(1, len(groups) * block_bytes // self.num_bytes)
-        return [groups[first : first + step] for first in groups[::step]]
-
-    def count(self, span: range | None) -> tuple[int, int]:
-        assert span is not None
-        return self._starts[span.stop] - self._starts[span.start], 0
-
-    def _rows(self, block: Block, names: list[str], max_rows: int) -> Iterator[Rows]:
-        row = block.rows.start
-        if len(block.rows) <= _WHOLE_PIECES * max_rows and len(block.span or ()) == 1:
-            max_rows = len(block.rows)
-        with self._open(f"rows {row + 1} to {block.rows.stop} of ") as file:
-            for batch in file.iter_batches(max_rows, block.span, names, use_threads=False):
-                columns = [batch.column(name) for name in names]
-                yield Rows(len(batch), batch.get_total_buffer_size(), columns.copy, partial(self._place, row))
-                row += len(batch)
-            if row < block.rows.stop:
-                raise EOFError("a column ends early")
-
-    def _place(self, first: int, row: int) -> str:
-        return f"row {first + row + 1} of {self.path}"
-
-    @contextmanager
-    def _open(self, rows: str) -> Iterator[Any]:
-        try:
-            stored = pa.BufferReader(gzip.decompress(self.path.read_bytes())) if self.is_gzip else self.path
-            # Spark's INT96 timestamps hold microseconds. As nanoseconds, the year 9999 would silently overflow.
-            with pq.ParquetFile(stored, coerce_int96_timestamp_unit="us", **_OPTIONS) as file:
-                yield file
-        except (OSError, EOFError, zlib.error, pa.ArrowInvalid, pa.ArrowNotImplementedError) as error:
-            problem = " ".join(str(error).split())
-            raise DataError(f"cannot read {rows}{self.path}: {problem}; copy or write the file again") from error

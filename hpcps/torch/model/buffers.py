@@ -17,6 +17,7 @@ import torch
 from hpcps.core.names import plain_name
 from hpcps.torch.state.serialization import pack_tree, unpack_tree
 from hpcps.torch.state.undo import assign_
+from hpcps.torch.update.replicas import broadcast_tensors
 from hpcps.worker.context import WorkerContext
 
 __all__ = ["BufferSync"]
@@ -64,8 +65,7 @@ class BufferSync:
 
     def broadcast(self) -> None:
         """Broadcast the first worker's tensors. Collective over the workers."""
-        for tensor in self._alike(self.tensors).values():
-            self._broadcast_one(tensor.data)
+        broadcast_tensors(self._worker.client, list(self._alike(self.tensors).values()))
 
     @torch.no_grad()
     def finish(self) -> None:
@@ -86,7 +86,7 @@ class BufferSync:
             elif policy == "mean" and not buffer.is_complex() and buffer.dtype != torch.bool:
                 self._largest(buffer)
             else:
-                self._broadcast_one(buffer)
+                broadcast_tensors(self._worker.client, [buffer])
 
     def _alike(self, tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         """Select the tensors that all workers have with the same shape and dtype. Collective over the workers."""
@@ -99,12 +99,6 @@ class BufferSync:
         first = unpack_tree(client.broadcast_bytes(pack_tree(own), source=0))
         matches = client.gather([True, *(own.get(name) == each for name, each in first.items())], _WHAT).min(axis=0)
         return {name: tensors[name] for name, is_alike in zip(first, matches[1:], strict=True) if is_alike}
-
-    def _broadcast_one(self, tensor: torch.Tensor) -> None:
-        if tensor.numel():
-            host = tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().copy()
-            self._worker.client.broadcast(host)
-            tensor.copy_(torch.from_numpy(host).view(tensor.dtype).view(tensor.shape))
 
     def _mean(self, buffer: torch.Tensor) -> None:
         """Average over the workers in float64, weighted by sample count."""

@@ -76,8 +76,8 @@ def _describe(model: TrainedModel) -> RuleSpec | None:
         raise ConfigError(f"cannot run {kind.__name__} on servers: it has complex parameters; use real ones")
     if is_sparse_adam and not model.sharded:
         return msgspec.structs.replace(describe_class(model.optimizer), kind=model.rule.kind)  # as in checkpoints
-    for name, layer in _embeddings(model) if model.refusal is not None else ():
-        if layer.sparse and not getattr(kind, "_ignores_zero_rows", False):
+    for name, layer in _embeddings(model):
+        if model.refusal is not None and layer.sparse and not getattr(kind, "_ignores_zero_rows", False):
             raise ConfigError(
                 f"cannot run {kind.__name__} on servers: they would get a dense gradient of embedding {name!r}; use"
                 " ServerEmbedding, or sparse=False"

@@ -81,7 +81,9 @@ class ParameterCopies:
 
 def _shaped_state(optimizer: Optimizer, param: torch.Tensor) -> Iterator[tuple[str, torch.Tensor]]:
     state: Any = optimizer.state.get(param)
-    for name, value in state.items() if isinstance(state, dict) else ():
+    if not isinstance(state, dict):
+        return
+    for name, value in state.items():
         if name in TORCH_STATE or not isinstance(value, torch.Tensor) or value.is_sparse or value.shape != param.shape:
             continue
         is_number = value.is_floating_point() or value.is_complex()

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, NoReturn
 
 import numpy as np
@@ -68,8 +68,8 @@ def _write(value: Any, arrays: dict[str, Array], where: str, depth: int = 0) -> 
         _refuse(where, f"it is a {type(value).__name__}", "numbers, text, tensors, or lists and dicts of them")
     if depth == _MAX_DEPTH:
         _refuse(f"{where[:80]}...", f"it contains itself, or has over {_MAX_DEPTH} levels", "fewer levels")
-    for key in value if isinstance(value, (dict, set, frozenset)) else ():
-        _check_key(key, where)
+    if isinstance(value, (dict, set, frozenset)):
+        _check_keys(value, where)
     if isinstance(value, dict):
         return _write_dict(value, arrays, where, depth + 1)
     items = [_write(each, arrays, f"{where}[{index}]", depth + 1) for index, each in enumerate(value)]
@@ -92,12 +92,13 @@ def _write_dict(value: dict[Any, Any], arrays: dict[str, Array], where: str, dep
     return dict(pairs) if plain else {"$dict": pairs}
 
 
-def _check_key(key: object, where: str) -> None:
+def _check_keys(keys: Iterable[object], where: str) -> None:
     """Refuse a key or a member of a set that no lookup would find after loading."""
-    if isinstance(key, (torch.Tensor, np.ndarray, dict, list, set, deque)):
-        _refuse(where, f"one of its keys is a {type(key).__name__}", "names or numbers as keys")
-    for each in key if isinstance(key, tuple) else ():
-        _check_key(each, where)
+    for key in keys:
+        if isinstance(key, (torch.Tensor, np.ndarray, dict, list, set, deque)):
+            _refuse(where, f"one of its keys is a {type(key).__name__}", "names or numbers as keys")
+        if isinstance(key, tuple):
+            _check_keys(key, where)
 
 
 def _write_tensor(value: torch.Tensor, arrays: dict[str, Array], where: str) -> Any:

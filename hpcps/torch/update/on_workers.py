@@ -182,20 +182,20 @@ class WorkerUpdate:
         groups = [group for model in self._models for group in model.param_groups]
         own = self._options()
         theirs = unpack_tree(self._client.broadcast_bytes(pack_tree(own), source=lead, everyone=False))
-        before = [
-            {name: group[name] for name in other if name in mine and other[name] != mine[name]}
+        replaced = [
+            (group, name, group[name], value)
             for group, mine, other in zip(groups, own, theirs, strict=True)
+            for name, value in other.items()
+            if name in mine and mine[name] != value
         ]
-        for group, replaced, other in zip(groups, before, theirs, strict=True):
-            group.update({name: _like(value, other[name]) for name, value in replaced.items()})
+        for group, name, before, value in replaced:
+            group[name] = _like(before, value)
         try:
             yield
         finally:
-            for group, replaced, other in zip(groups, before, theirs, strict=True):
-                # keep the values that the optimizer itself has changed
-                group.update(
-                    {name: value for name, value in replaced.items() if group[name] == _like(value, other[name])}
-                )
+            for group, name, before, value in replaced:
+                if group[name] == _like(before, value):  # or the optimizer itself has changed it
+                    group[name] = before
 
 
 def _is_option(value: object) -> bool:

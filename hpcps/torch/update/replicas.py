@@ -15,10 +15,10 @@ import logging
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import KW_ONLY, dataclass
-from typing import Any
 
 import numpy as np
 import torch
+from torch.utils._pytree import tree_map_only
 
 from hpcps.core.units import MiB
 from hpcps.errors import ConfigError
@@ -108,14 +108,14 @@ class Replicas:
         if self.have_diverged or self._num_steps >= self._repaired + REPAIR_STEPS:
             logger.info("the workers' parameters differ at step %d; synchronizing them", self._num_steps)
             self._repaired = self._num_steps
-            self.copy_from(only=self._differing() if self.have_diverged else None)
+            self.copy_from()
 
-    def copy_from(self, *, params: bool = True, only: Sequence[torch.Tensor] | None = None) -> None:
-        """Broadcast the optimizer state and parameters (all, or ``only`` some) of the first worker."""
+    def copy_from(self, *, params: bool = True) -> None:
+        """Broadcast the optimizer state and the parameters of the first worker."""
         if params:
-            self._broadcast_tensors(self.trained if only is None else only)
+            self._broadcast_tensors(self.trained)
         for model in self.models:
-            self._copy_state(model, None if only is None else set(map(id, only)))
+            self._copy_state(model)
             if model.has_custom_optimizer:  # third-party optimizers may keep counters in attributes
                 own = {name: each for name, each in vars(model.optimizer).items() if type(each) in (bool, int, float)}
                 vars(model.optimizer).update(unpack_tree(self._broadcast_bytes(pack_tree(own))))
@@ -134,23 +134,12 @@ class Replicas:
         total = sum(bits << 64 - 8 * each.itemsize for each, bits in zip(joined, _word_sums(joined), strict=True))
         return 1 + hash((total % (1 << 64), *_word_sums(large))) % (1 << 52)
 
-    def _differing(self) -> list[torch.Tensor]:
-        own = np.array(_word_sums(self.trained), np.int64)
-        theirs = own.copy()
-        self.client.broadcast(theirs, everyone=self.everyone)
-        differs = (theirs != own).astype(np.uint8)
-        self.client.sum_(differs, "the other workers to compare their parameters", everyone=self.everyone)
-        return [param for param, each in zip(self.trained, differs, strict=True) if each]
-
-    def _copy_state(self, model: TrainedModel, only: set[int] | None) -> None:
+    def _copy_state(self, model: TrainedModel) -> None:
         """Broadcast optimizer state: in place if its structure matches, otherwise by loading it."""
         tensors: list[torch.Tensor] = []
         own = {name: value for name, value in model.optimizer.state_dict().items() if name != "param_groups"}
-        others = {number for number, param in enumerate(model.all_params) if only is not None and id(param) not in only}
-        kept = {number: each for number, each in own["state"].items() if number in others}
-        own["state"] = {number: each for number, each in own["state"].items() if number not in others}
         try:
-            structure = pack_tree(_map_tensors(own, lambda tensor: _to_meta(tensor, tensors)))
+            structure = pack_tree(tree_map_only(torch.Tensor, lambda tensor: _to_meta(tensor, tensors), own))
         except ConfigError as error:
             structure = b""
             self.worker.notices.warn(f"workers cannot copy each other's optimizer state: {error}")
@@ -161,9 +150,9 @@ class Replicas:
             self._broadcast_tensors(tensors)
             return
         tensors.clear()
-        made = _map_tensors(unpack_tree(theirs), lambda meta: _from_meta(meta, tensors))
+        made = tree_map_only(torch.Tensor, lambda meta: _from_meta(meta, tensors), unpack_tree(theirs))
         self._broadcast_tensors(tensors)
-        model.load_state(kept | made.pop("state"), made)
+        model.load_state(made.pop("state"), made)
 
     def _is_rounding(self) -> bool:
         params = [_real(param.detach()).reshape(-1) for param in self.trained if param.numel()]
@@ -204,11 +193,13 @@ def broadcast_tensors(client: WorkerClient, tensors: Sequence[torch.Tensor], *, 
             staged[begin : begin + tensor.nbytes].view(tensor.dtype).view(tensor.shape)
             for begin, tensor in zip([0, *ends], some, strict=False)
         ]
-        for view, tensor in zip(views, some, strict=True) if is_source else ():
-            view.copy_(tensor)
+        if is_source:
+            for view, tensor in zip(views, some, strict=True):
+                view.copy_(tensor)
         client.broadcast(staged.numpy(), everyone=everyone)
-        for view, tensor in zip(views, some, strict=True) if not is_source else ():
-            tensor.copy_(view)
+        if not is_source:
+            for view, tensor in zip(views, some, strict=True):
+                tensor.copy_(view)
 
 
 def _batches(tensors: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
@@ -237,14 +228,6 @@ def _word_sums(tensors: Sequence[torch.Tensor]) -> list[int]:
 
 def _real(tensor: torch.Tensor) -> torch.Tensor:
     return torch.view_as_real(tensor) if tensor.is_complex() else tensor
-
-
-def _map_tensors(value: Any, change: Callable[[torch.Tensor], torch.Tensor]) -> Any:
-    if isinstance(value, torch.Tensor):
-        return change(value)
-    if isinstance(value, dict):
-        return {name: _map_tensors(each, change) for name, each in value.items()}
-    return type(value)(_map_tensors(each, change) for each in value) if type(value) in (list, tuple) else value
 
 
 def _to_meta(tensor: torch.Tensor, tensors: list[torch.Tensor]) -> torch.Tensor:

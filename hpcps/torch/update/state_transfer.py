@@ -98,8 +98,9 @@ class StateTransfer:
         """Rearrange arrays by shard key into flat arrays by tensor."""
         found: dict[int, Array] = {}
         for key, values in by_shard.items():
-            for piece in self._client.route.shards[key].pieces if values is not None else ():
-                assert values is not None
+            if values is None:
+                continue
+            for piece in self._client.route.shards[key].pieces:
                 if piece.tensor not in found:
                     param = self._params[piece.tensor]
                     found[piece.tensor] = np.zeros(param.numel() * (1 + param.is_complex()), values.dtype)

@@ -101,7 +101,7 @@ BAD = [
     ("ragged", TUPLES, [[1], [1, 2], [1], [1]], "cannot read the cost of each sample"),
     ("a key that is not there", DICTS, "size", "the cost of sample 0: a dict has no field 'size'"),
     ("a place that is not there", TUPLES, 2, "the cost of sample 0: a tuple has no field 2"),
-    ("a tensor that is not there", TENSORS, 2, "the dataset has 2 tensors, got index 2"),
+    ("a tensor that is not there", TENSORS, 2, "a tuple has no field 2"),
     ("a sample without fields", Samples(lambda index: index), 0, "a int has no field 0"),
     ("bad features", TUPLES, ht.LearnedCost(features=[1, -1, 1, 1]), r"the feature of sample 1: got -1\.0"),
     (
