@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from pathlib import Path
 from typing import Any
 
@@ -153,6 +152,7 @@ def test_optimizers_that_need_shapes_resume(tmp_path: Path, name: str, before: s
     [
         (Normalized, "no norm or sum over several parameters"),
         (Exempting, "put all settings there"),
+        (Counting, "its step changes 'count' in a parameter group"),
         (OwnCounting, "its step changes 'count' in a parameter group"),
         (Closing, "without a closure .* raised TypeError"),
     ],
@@ -164,14 +164,6 @@ def test_the_trial_names_what_servers_would_get_wrong(kind: type, message: str) 
         try_on_servers(optimizer)
     torch.testing.assert_close(weights(model), weights(make_model()), rtol=0, atol=0)
     assert not optimizer.state and "count" not in optimizer.param_groups[0]
-
-
-def test_a_subclass_may_count_in_its_group_with_a_warning(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setattr(logging.getLogger("hpcps"), "propagate", True)
-    assert try_on_servers(Counting(make_model().parameters(), lr=0.1)).kind.endswith(":Counting")
-    assert "checkpoints do not save it" in caplog.text
 
 
 def test_the_trial_is_not_fooled_by_a_warm_up_from_zero() -> None:

@@ -7,7 +7,6 @@ trial steps such optimizers beside a copy of the script's, and compares the resu
 from __future__ import annotations
 
 import copy
-import logging
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -25,7 +24,6 @@ from hpcps.torch.server.rules import TorchRule, describe_class
 
 __all__ = ["is_initial_point", "try_on_servers"]
 
-logger = logging.getLogger(__name__)
 
 _REMEDY = "keep only tensors and numbers, in self.state[param]"
 _NUM_STEPS = 3
@@ -105,8 +103,7 @@ def try_on_servers(optimizer: torch.optim.Optimizer) -> RuleSpec:
         with cpu_default_device():
             trial = _Trial(optimizer)
             why = _why_not_stored(trial.optimizer)
-            changed = _changed_option(trial.optimizer, optimizer)
-            if changed and not _extends_torch(optimizer):
+            if changed := _changed_option(trial.optimizer, optimizer):
                 why = f"its step changes {changed!r} in a parameter group; {_REMEDY}"
             spec = msgspec.structs.replace(spec, numbers=_numbers(trial.optimizer))
             if not why and not _is_close(_on_servers(trial, spec), trial.updates) and not _is_random(trial, optimizer):
@@ -122,14 +119,6 @@ def try_on_servers(optimizer: torch.optim.Optimizer) -> RuleSpec:
         ) from error
     if why:
         raise ConfigError(f"cannot run {name} on servers: {why}")
-    if changed:
-        logger.warning(
-            "the step of %s changes %r in a parameter group, but on the servers: the script does not see that, and"
-            " checkpoints do not save it; %s",
-            name,
-            changed,
-            _REMEDY,
-        )
     is_adaptive = bool(larger < _GRADIENT_FACTOR**0.5 * trial.updates.norm())
     return msgspec.structs.replace(described, numbers=spec.numbers, is_adaptive=is_adaptive)
 
@@ -169,12 +158,6 @@ def _numbers(stepped: torch.optim.Optimizer) -> tuple[tuple[str, Any], ...]:
     """Return `RuleSpec.numbers` of an optimizer that has stepped."""
     entries = (entry for state in stepped.state.values() if isinstance(state, dict) for entry in state.items())
     return tuple(sorted({name: type(each).__name__ for name, each in entries if type(each) in _NUMBERS}.items()))
-
-
-def _extends_torch(optimizer: torch.optim.Optimizer) -> bool:
-    """Whether its class derives from one of torch's algorithms."""
-    bases = (each for each in type(optimizer).__mro__ if each is not torch.optim.Optimizer)
-    return any(each.__module__.startswith("torch.optim") for each in bases)
 
 
 def _changed_option(stepped: torch.optim.Optimizer, original: torch.optim.Optimizer) -> str:
