@@ -33,6 +33,7 @@ class Epoch:
         exited: the script left its loop before the end.
         trained_last: it had computed a gradient of the latest batch when it left.
         peeked: it only inspected the first batch, so the next iteration repeats this epoch.
+        peeked_before: this epoch is such a repetition.
         regroupings: the first plan of each generation of groups.
         waited_s: time spent waiting for plans.
     """
@@ -52,6 +53,7 @@ class Epoch:
     exited: bool = False
     trained_last: bool = False
     peeked: bool = False
+    peeked_before: bool = False
     regroupings: list[BatchAssignment] = field(default_factory=list)
     waited_s: float = 0.0
     _plans: deque[BatchAssignment] = field(default_factory=deque)

@@ -116,7 +116,7 @@ class TrainingLoop:
         number = last.number + (not last.peeked) if last is not None else 0
         for hook in self.hooks:
             number = max(number, hook.begin_epoch(loader, trains=trains, is_first=last is None))
-        epoch = Epoch(loader, number, trains=trains, lookahead=lookahead)
+        epoch = Epoch(loader, number, trains=trains, lookahead=lookahead, peeked_before=bool(last and last.peeked))
         self._epochs.append(epoch)
         if trains:
             self.metrics.begin_epoch()
@@ -260,6 +260,12 @@ class TrainingLoop:
         first one. A batch that it left between backward and step makes no update, and all members must leave it alike.
         """
         epoch.peeked = epoch.exited and self.only_peeked(epoch)
+        if epoch.peeked and epoch.peeked_before and epoch.trains:
+            self.worker.notices.warn(
+                "the script took the first batch of a loader twice without training on it, so it got the same batch;"
+                " to draw other batches keep an iterator: it = iter(loader), then next(it)",
+                is_local=True,
+            )
         if self.stepper is not None and epoch.trains and not epoch.peeked:
             self.stepper.leave_loop()
             if epoch.num_yielded > epoch.num_done:
