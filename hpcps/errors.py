@@ -86,8 +86,7 @@ def early_exit_error(rank: int, *, leaver: int, num_batches: float) -> DataError
     """Return the error for a worker that stays in a loop which ``leaver`` has left after ``num_batches``."""
     return DataError(
         f"cannot continue the loop over training batches at rank {rank}: rank {leaver} left it after"
-        f" {num_batches:.0f} batches; break on all workers after the same batch, and use job.any(flag) if only one"
-        " worker knows the condition (in a DDP script, an all_reduce of the flag); a stream must have the same length"
-        " on all workers",
+        f" {num_batches:.0f} batches; break on all workers after the same batch, by job.any(flag) if only one knows the"
+        " condition (in a DDP script, an all_reduce of the flag); a stream must have the same length on all",
         rank=rank,
     )

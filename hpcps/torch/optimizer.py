@@ -18,11 +18,11 @@ from hpcps.errors import ConfigError, DataError
 from hpcps.runtime.job import Job
 from hpcps.runtime.models import add_model
 from hpcps.torch.intercept.autograd import uncompiled
+from hpcps.torch.model.broadcast import broadcast_tensors
 from hpcps.torch.model.trained_model import Sharding, State, TrainedModel
 from hpcps.torch.server.rules import needs_unsplit
 from hpcps.torch.state.optimizer_state import check_shapes
 from hpcps.torch.step.steps import Steps
-from hpcps.torch.update.replicas import broadcast_tensors
 
 __all__ = ["DistributedOptimizer"]
 

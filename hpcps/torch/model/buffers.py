@@ -15,9 +15,9 @@ import numpy as np
 import torch
 
 from hpcps.core.names import plain_name
+from hpcps.torch.model.broadcast import broadcast_tensors
 from hpcps.torch.state.serialization import pack_tree, unpack_tree
 from hpcps.torch.state.undo import assign_
-from hpcps.torch.update.replicas import broadcast_tensors
 from hpcps.worker.context import WorkerContext
 
 __all__ = ["BufferSync"]

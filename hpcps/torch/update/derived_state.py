@@ -20,10 +20,10 @@ from typing import Any
 import numpy as np
 import torch
 
+from hpcps.torch.model.broadcast import broadcast_tensors
 from hpcps.torch.model.model_copies import ModelCopies, is_plain, sample
 from hpcps.torch.model.write_watch import signature
 from hpcps.torch.state.stateful import plain_states, write_state
-from hpcps.torch.update.replicas import broadcast_tensors
 from hpcps.worker.context import WorkerContext
 
 __all__ = ["DerivedState", "is_whole"]

@@ -22,6 +22,7 @@ from hpcps.torch.device.encoder import choose_encoder, is_encoded
 from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.gradient.hooks import StepHooks
 from hpcps.torch.gradient.sparse import densify_
+from hpcps.torch.model.broadcast import broadcast_tensors
 from hpcps.torch.model.portability import check_not_shared
 from hpcps.torch.model.shard_values import ShardValues
 from hpcps.torch.model.trained_model import State, TrainedModel
@@ -29,7 +30,7 @@ from hpcps.torch.reduce.shard_reducer import ShardReducer
 from hpcps.torch.server.rules import restore_numbers_
 from hpcps.torch.state.optimizer_state import join_optimizer_state, split_optimizer_state
 from hpcps.torch.update.remote_state import RemoteState
-from hpcps.torch.update.replicas import Replicas, broadcast_tensors
+from hpcps.torch.update.replicas import Replicas
 from hpcps.worker.client import Array
 from hpcps.worker.columns import Fields
 from hpcps.worker.context import WorkerContext

@@ -13,23 +13,23 @@ from __future__ import annotations
 
 import logging
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import KW_ONLY, dataclass
 
 import numpy as np
 import torch
 from torch.utils._pytree import tree_map_only
 
-from hpcps.core.units import MiB
 from hpcps.errors import ConfigError
 from hpcps.torch.device.arrays import read_together
+from hpcps.torch.model.broadcast import broadcast_tensors
 from hpcps.torch.model.trained_model import TrainedModel
 from hpcps.torch.model.write_watch import bit_sum
 from hpcps.torch.state.serialization import pack_tree, unpack_tree
-from hpcps.worker.client import Array, WorkerClient
+from hpcps.worker.client import Array
 from hpcps.worker.context import WorkerContext
 
-__all__ = ["Replicas", "broadcast_tensors"]
+__all__ = ["Replicas"]
 
 logger = logging.getLogger(__name__)
 
@@ -41,7 +41,6 @@ _NUM_SAMPLED = 64
 """Values sampled per parameter to estimate the size of a difference."""
 _MAX_JOINED_ELEMS = 1 << 10
 """Copying a smaller parameter takes less time than a sum of its own."""
-_STAGED_BYTES = 16 * MiB
 _flatten: Callable[[Sequence[torch.Tensor]], torch.Tensor] = torch._utils._flatten_dense_tensors
 
 
@@ -178,47 +177,6 @@ class Replicas:
 
     def _count_versions(self) -> int:
         return sum(param._version for param in self.trained)
-
-
-def broadcast_tensors(client: WorkerClient, tensors: Sequence[torch.Tensor], *, everyone: bool = True) -> None:
-    """Broadcast the first worker's tensors in place to all workers or to its group, in small parts. Collective."""
-    ranks = client.roles.workers if everyone else client.group.workers
-    if len(ranks) == 1:
-        return
-    is_source = client.rank == ranks[0]
-    for some in _batches([tensor.data for tensor in tensors if tensor.numel()]):
-        ends = np.cumsum([-(-tensor.nbytes // 16) * 16 for tensor in some]).tolist()
-        staged = torch.empty(ends[-1], dtype=torch.uint8, device="cpu")
-        views = [
-            staged[begin : begin + tensor.nbytes].view(tensor.dtype).view(tensor.shape)
-            for begin, tensor in zip([0, *ends], some, strict=False)
-        ]
-        if is_source:
-            for view, tensor in zip(views, some, strict=True):
-                view.copy_(tensor)
-        client.broadcast(staged.numpy(), everyone=everyone)
-        if not is_source:
-            for view, tensor in zip(views, some, strict=True):
-                tensor.copy_(view)
-
-
-def _batches(tensors: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
-    """Batch small tensors together, and split large ones by rows."""
-    batch: list[torch.Tensor] = []
-    num_bytes = 0
-    for tensor in tensors:
-        is_large = tensor.nbytes > _STAGED_BYTES
-        for part in (
-            torch.split(tensor, max(1, len(tensor) * _STAGED_BYTES // tensor.nbytes)) if is_large else (tensor,)
-        ):
-            if batch and num_bytes + part.nbytes > _STAGED_BYTES:
-                yield batch
-                batch = []
-                num_bytes = 0
-            batch.append(part)
-            num_bytes += part.nbytes
-    if batch:
-        yield batch
 
 
 def _word_sums(tensors: Sequence[torch.Tensor]) -> list[int]:
