@@ -18,7 +18,7 @@ BUDGETS = {
     "compression": 380,
     "coordinator": 2065,
     "core": 2110,
-    "ddp": 4400,
+    "ddp": 4332,
     "demo": 150,
     "embedding": 3000,
     "exchange": 828,
@@ -32,9 +32,9 @@ BUDGETS = {
     "runtime": 2050,
     "server": 1494,
     "telemetry": 2052,
-    "torch": 11876,
+    "torch": 11808,
     "transport": 1770,
-    "worker": 4094,
+    "worker": 4015,
 }
 """By folder of hpcps/; "." stands for the files at its top."""
 SLACK = 150
