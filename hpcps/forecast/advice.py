@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import shlex
 from collections.abc import Sequence
 from typing import Any
@@ -28,7 +29,7 @@ def make_forecast(scenario: Scenario) -> dict[str, Any]:
     words = ["hpcps", "launch", "--worker-num", len(scenario.fits), "--server-num", len(cluster.servers)]
     words += ["--ddp" if scenario.is_ddp else "--heterogeneous"]
     words += [] if scenario.is_ddp and found.best_mode == "sync" else ["--sync-mode", found.best_mode]
-    words += ["--compression", f"*={scenario.codec}"] if scenario.codec != "none" else []
+    words += ["--compression", f"*={scenario.codec}"] if scenario.codec else []
     slow = scenario.slowest_workers()
     far = scenario.workers_on_slow_links()
     has_network = len(cluster.hosts) > 1
@@ -50,9 +51,7 @@ def make_forecast(scenario: Scenario) -> dict[str, Any]:
         "slowest_workers": _keeping(slow, scenario, found),
         "slowest_links": _keeping(far, scenario, found) if far != slow else None,
         "another_server": _advice(found.best_cost_s / forecast(scenario.with_another_server()).best_cost_s),
-        "int8": _advice(found.best_cost_s / forecast(scenario.with_codec("int8")).best_cost_s)
-        if has_network and scenario.codec == "none"
-        else None,
+        "int8": _int8_in_sync_mode(scenario, found) if has_network and scenario.codec in ("", "none") else None,
         "notes": scenario.notes,
         "command": shlex.join([*map(str, words), "train.py"]),
     }
@@ -60,6 +59,11 @@ def make_forecast(scenario: Scenario) -> dict[str, Any]:
 
 def _advice(gain: float) -> dict[str, object]:
     return {"gain": gain, "is_worth_it": gain > 1 + WORTH_FRAC}
+
+
+def _int8_in_sync_mode(scenario: Scenario, found: Forecast) -> dict[str, object]:
+    compressed = forecast(dataclasses.replace(scenario, codec="int8"))
+    return _advice(found.modes["sync"].seconds / compressed.modes["sync"].seconds)
 
 
 def _keeping(ranks: Sequence[int], scenario: Scenario, found: Forecast) -> dict[str, object] | None:
@@ -94,7 +98,7 @@ def as_text(result: dict[str, Any]) -> str:
     where = " on a host of its own" if result["num_hosts"] > 1 else ""
     lines.append(f"another server{where}: {_verdict(result['another_server'])}")
     if result["int8"] is not None and result["int8"]["is_worth_it"]:
-        lines.append(f"int8 compression: {_verdict(result['int8'])}")
+        lines.append(f"int8 compression in sync mode: {_verdict(result['int8'])}")
     if period := result["modes"][result["recommended"]]["local_steps"]:
         lines.append(f"the groups merge every {counted(period, 'local step')}")
     if result["recommended"] != "sync":

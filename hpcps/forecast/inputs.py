@@ -83,7 +83,8 @@ def _model_size(text: str) -> int:
 
 
 def _codec(text: str) -> str:
-    CodecSpec.parse(text := text.removeprefix("*="))
+    if (text := text.removeprefix("*=")) != "auto":
+        CodecSpec.parse(text)
     return text
 
 
@@ -168,7 +169,7 @@ FLAGS: Mapping[str, Flag] = {
     ),
     "--server-links": Flag(_listed(_link), _RATES, "25Gb/s", "server bandwidth; default: the fastest of --links"),
     "--compression": Flag(
-        _codec, "one codec, such as fp16, int8 or topk:0.01, and not auto", "int8", "gradient codec; default: none"
+        _codec, "auto or one codec, such as int8 or topk:0.01", "int8", "gradient codec; default: that of each mode"
     ),
     "--ddp-bucket": Flag(_size, "a size in bytes with a unit", "25MiB", "DDP's bucket_cap_mb; default: 25MiB"),
 }
@@ -352,7 +353,8 @@ def read_scenario(options: argparse.Namespace) -> Scenario:
         ddp_bucket_bytes=typed.get("--ddp-bucket", DDP_BUCKET_BYTES),
         is_ddp=options.ddp or known.is_ddp,
         notes=notes,
-    ).with_codec(typed.get("--compression", "none"))
+        codec=typed.get("--compression", ""),
+    )
 
 
 def _fits(typed: Typed, known: list[Pace]) -> list[Pace]:

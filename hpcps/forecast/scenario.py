@@ -7,8 +7,9 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from hpcps.compression.rules import codec_of_responses
+from hpcps.compression.rules import AUTO, choose_codec, codec_of_responses
 from hpcps.core.codecs import CodecSpec
+from hpcps.core.config import CompressionConfig
 from hpcps.core.layout import Grouping
 from hpcps.core.units import MiB
 from hpcps.policy.capacity import Lines
@@ -49,7 +50,7 @@ class Scenario:
         global_batch: samples of a step.
         caps: the largest local batch size by world rank, where one is known.
         ddp_bucket_bytes: DDP sums its last bucket after backward.
-        codec: the codec of hpcps; set it with `with_codec`.
+        codec: the value of ``--compression``; empty: each mode's default.
         is_ddp: the script was written for torchrun, so async mode is not available.
         notes: what the user should know about the inputs.
     """
@@ -59,7 +60,7 @@ class Scenario:
     global_batch: int
     caps: Mapping[int, int] = field(default_factory=dict)
     ddp_bucket_bytes: int = DDP_BUCKET_BYTES
-    codec: str = "none"
+    codec: str = ""
     is_ddp: bool = False
     notes: Sequence[str] = ()
 
@@ -76,16 +77,19 @@ class Scenario:
         ranks = [rank for host, link in zip(cluster.hosts, links, strict=False) if link < bound for rank in host]
         return tuple(ranks) if len(ranks) < len(self.fits) else ()
 
-    def with_codec(self, codec: str) -> Scenario:
-        """Return the same job with a fixed codec."""
-        spec = CodecSpec.parse(codec)
-        raw_bytes = int(self.cluster.raw_bytes)
+    def cluster_in(self, mode: str) -> ClusterFacts:
+        """Return the cluster with the sizes of a mode's encoded gradient; ``auto`` follows the slowest link."""
+        cluster = self.cluster
+        raw_bytes = int(cluster.raw_bytes)
+        codec = self.codec or ("none" if mode == "sync" else AUTO)
+        link = min((min(each.link_bytes_per_s, each.uplink_bytes_per_s) for each in cluster.rates), default=0.0)
+        is_auto = codec == AUTO
+        spec = choose_codec(CompressionConfig(), raw_bytes // 4, "float32", link) if is_auto else CodecSpec.parse(codec)
         push_bytes, response_bytes = (
             min(raw_bytes, each.wire_bytes(-(-raw_bytes // 4)))
             for each in (spec, CodecSpec(codec=codec_of_responses(spec.codec)))
         )
-        cluster = dataclasses.replace(self.cluster, push_bytes=push_bytes, response_bytes=response_bytes)
-        return dataclasses.replace(self, cluster=cluster, codec=codec)
+        return dataclasses.replace(cluster, push_bytes=push_bytes, response_bytes=response_bytes)
 
     def without(self, ranks: Collection[int]) -> Scenario:
         """Return the same job without some workers, and without the hosts that this leaves empty."""
@@ -184,17 +188,17 @@ def forecast(scenario: Scenario) -> Forecast:
     multiples = Multiples(sizes=(cluster.micro_batch,) * len(ranks)) if cluster.micro_batch else None
     sizes = split_batch(lines, total, high=[scenario.caps.get(rank) or total for rank in ranks], multiples=multiples)
     workers = WorkerFacts.of(ranks, lines, sizes.counts)
-    model = CostModel(workers, cluster)
     speeds = {rank: each.speed for rank, each in workers.items()}
     least_s = max(sizes.best_s, COORDINATOR_S * len(ranks))  # the cost model lets groups share fractions of a sample
     whole = GroupingDecision(grouping=Grouping.of([ranks], generation=0))
-    decisions = (
-        whole,
-        choose_groups(model, speeds, whole, periods=AUTO_PERIODS),
-        choose_groups(model, speeds, whole, size=1),
-    )
     modes = {}
-    for mode, decision in zip(MODES[: 2 if scenario.is_ddp else None], decisions, strict=False):
+    for mode in MODES[: 2 if scenario.is_ddp else None]:
+        model = CostModel(workers, scenario.cluster_in(mode))
+        decision = whole
+        if mode == "hybrid":
+            decision = choose_groups(model, speeds, whole, periods=AUTO_PERIODS)
+        elif mode == "async":
+            decision = choose_groups(model, speeds, whole, size=1)
         groups, period = decision.grouping.ranks, decision.grouping.period
         found = model.predict(groups, period=period)
         factor = max(found.step_factor, ASYNC_FACTOR if len(groups) > 1 and not period else 1.0)

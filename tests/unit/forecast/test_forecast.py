@@ -60,7 +60,7 @@ def test_without_a_network_the_gain_is_that_of_balancing(plan):
 
 @pytest.mark.usefixtures("without_local_steps")
 def test_on_slow_links_the_steps_are_the_time_of_the_bytes(plan):
-    found, model_s = plan(f"{JOB} --links 1Mb/s"), 40 / 0.95
+    found, model_s = plan(f"{JOB} --links 1Mb/s --compression none"), 40 / 0.95
     assert found["ddp"]["step_s"] == pytest.approx(1.5 * model_s, rel=0.01)
     assert step_s(found) == pytest.approx(4 / 3 * model_s, rel=0.01)
     assert step_s(found, "async") == pytest.approx(4 * model_s, rel=0.01)
@@ -68,6 +68,13 @@ def test_on_slow_links_the_steps_are_the_time_of_the_bytes(plan):
     assert not found["slowest_workers"]["is_worth_it"]
     packed = plan(f"{JOB} --links 1Mb/s --compression int8")
     assert step_s(packed) == pytest.approx(step_s(found) / 4, rel=0.05) and packed["ddp"] == found["ddp"]
+
+
+@pytest.mark.parametrize(("link", "codec"), [("250Mb/s", "int8"), ("100Gb/s", "none")])
+def test_each_mode_has_the_codec_that_a_job_would_choose(plan, link, codec):
+    flags = ("", "--compression none", f"--compression {codec}", "--compression auto")
+    default, exact, fixed, auto = (plan(f"{JOB} --links {link} {each}")["modes"] for each in flags)
+    assert default == fixed | {"sync": exact["sync"]} and auto == fixed
 
 
 def test_what_cannot_overlap_with_backward_adds_to_the_step(plan):
@@ -88,7 +95,7 @@ def test_no_mode_is_faster_than_a_whole_sample_or_the_coordinator(plan):
 @pytest.mark.usefixtures("without_local_steps")
 def test_a_host_behind_a_slow_link_is_named(plan, capsys):
     words = "--speeds 8x1 --workers-per-host 4 --links 100Gb/s:1Gb/s --model-size 500MB --sample-time 15ms"
-    found = plan(words := f"{words} --global-batch 256")
+    found = plan(words := f"{words} --global-batch 256 --compression none")
     assert found["slowest_links"]["workers"] == [4, 5, 6, 7] and found["int8"]["is_worth_it"]
     assert main(["plan", *words.split()]) == 0
     assert "workers on the slowest links (4): leave them out, for 4.57 times" in capsys.readouterr().out
@@ -100,10 +107,11 @@ def test_hosts_behind_a_slow_link_are_advised_to_make_local_steps(plan, capsys, 
     words += " --global-batch 256" + " --ddp" * (kind == "--ddp")
     found = plan(words)
     hybrid = found["modes"]["hybrid"]
-    assert (hybrid["num_groups"], hybrid["local_steps"], hybrid["step_s"]) == (2, 16, pytest.approx(32 * 0.015))
+    assert (hybrid["num_groups"], hybrid["local_steps"], hybrid["step_s"]) == (2, 8, pytest.approx(32 * 0.015))
+    assert plan(f"{words} --compression none")["modes"]["hybrid"]["local_steps"] == 16
     assert hybrid["step_factor"] > 1.1 and found["command"].endswith(f"{kind} --sync-mode hybrid train.py")
     assert main(["plan", *words.split()]) == 0
-    assert "the groups merge every 16 local steps" in capsys.readouterr().out
+    assert "the groups merge every 8 local steps" in capsys.readouterr().out
 
 
 def test_a_ddp_script_gets_no_async_mode_and_its_flag(plan):
