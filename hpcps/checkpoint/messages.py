@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import field
 
-from hpcps.protocol.control_base import ControlMessage, Natural, NonNegative, Sender, check_lengths
+from hpcps.protocol.control_base import ControlMessage, Natural, NonNegative, check_lengths
 
 __all__ = [
     "StopRequest",
@@ -57,8 +57,6 @@ class ResumeResponse(ControlMessage, frozen=True, kw_only=True):
         is_closed: if it is a final checkpoint, its script has run to its end.
     """
 
-    sender = Sender.COORDINATOR
-
     path: str = ""
     refusal: str = ""
     loaders: list[tuple[Natural, Natural, Natural, Natural]] = field(default_factory=list)
@@ -75,8 +73,6 @@ class LoadCheckpoint(ControlMessage, frozen=True, kw_only=True):
         apply: all servers have read it without error.
     """
 
-    sender = Sender.COORDINATOR
-
     path: str
     apply: bool = False
 
@@ -88,8 +84,6 @@ class LoadResult(ControlMessage, frozen=True, kw_only=True):
         server: index of the server.
         problem: what is wrong with the files, in which case the server changed nothing; empty: success.
     """
-
-    sender = Sender.SERVER
 
     server: Natural
     problem: str
@@ -103,8 +97,6 @@ class OpenDirectory(ControlMessage, frozen=True, kw_only=True):
         directory: the checkpoint directory.
     """
 
-    sender = Sender.COORDINATOR
-
     memory_dir: str
     directory: str
 
@@ -116,8 +108,6 @@ class CommitReplica(ControlMessage, frozen=True, kw_only=True):
         location: its name; empty: delete all in-memory checkpoints.
         index: the content of its index file.
     """
-
-    sender = Sender.COORDINATOR
 
     location: str
     index: str
@@ -167,8 +157,6 @@ class SaveDecision(ControlMessage, frozen=True, kw_only=True):
         exits: the job exits afterwards.
     """
 
-    sender = Sender.COORDINATOR
-
     path: str
     exits: bool = False
 
@@ -181,8 +169,6 @@ class SaveResult(ControlMessage, frozen=True, kw_only=True):
         path: its final path; empty: there is no checkpoint.
         problem: why it failed; empty without a path: it is retried at a later batch.
     """
-
-    sender = Sender.COORDINATOR
 
     location: str
     path: str
@@ -204,8 +190,6 @@ class WorkerPaused(ControlMessage, frozen=True, kw_only=True):
         has_optimizer: they contain the optimizer state.
     """
 
-    sender = Sender.RANK_OR_SERVER
-
     rank: Natural
     location: str
     skips: bool
@@ -217,8 +201,6 @@ class WorkerPaused(ControlMessage, frozen=True, kw_only=True):
 
 class SnapshotStarted(ControlMessage, frozen=True, kw_only=True):
     """Server to every worker: the server's snapshot is fixed, and training may continue."""
-
-    sender = Sender.SERVER
 
     server: Natural
     location: str
@@ -237,8 +219,6 @@ class FileWritten(ControlMessage, frozen=True, kw_only=True):
         checksum: checksum of the file.
         is_finite: all parameters and embedding rows in it are finite.
     """
-
-    sender = Sender.SERVER
 
     server: Natural
     owner: Natural
@@ -277,8 +257,6 @@ class StartRequest(ControlMessage, frozen=True, kw_only=True):
 class StartEntry(ControlMessage, frozen=True, kw_only=True):
     """First server to first worker: the serialized name, value, optimizer kind and optimizer state of one entry."""
 
-    sender = Sender.SERVER
-
     server: Natural
     body: bytes
 
@@ -295,8 +273,6 @@ class StartResult(ControlMessage, frozen=True, kw_only=True):
         left_out: what the job has no use for.
         is_unfinished: the checkpoint was saved before the end of its job.
     """
-
-    sender = Sender.SERVER
 
     server: Natural
     problem: str = ""

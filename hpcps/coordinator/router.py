@@ -39,28 +39,21 @@ class Router:
     Args:
         config: the run's settings.
         route: the initial route.
-        facts: each server's throughput and memory, in any order.
+        facts: each server's throughput and memory, by index.
         report: receives an event for every decision (``route``) and every completed migration (``moved``).
-
-    Raises:
-        ProtocolError: facts are missing or invalid.
     """
 
     def __init__(self, config: RunConfig, route: Route, *, facts: Sequence[ServerFacts], report: Report) -> None:
         self.route = route
         self._report = report
-        by_server = sorted(facts, key=lambda fact: fact.server)
-        numbers = list(range(route.num_servers))
-        is_valid = all(0 < fact.bytes_per_s < math.inf for fact in by_server)
-        if [fact.server for fact in by_server] != numbers or not is_valid:
-            raise version_error(
-                f"cannot route {route.num_servers} servers: got facts of {[fact.server for fact in by_server]} with"
-                f" rates {[fact.bytes_per_s for fact in by_server]}"
+        servers = [
+            ServerSpeed(
+                byte_s=1 / each.bytes_per_s,
+                memory_bytes=each.memory_bytes or math.inf,
+                allowed=not config.routing.servers or each.server in config.routing.servers,
             )
-        servers = [ServerSpeed(byte_s=1 / fact.bytes_per_s) for fact in by_server]
-        for server, fact in zip(servers, by_server, strict=True):
-            server.memory_bytes = fact.memory_bytes or math.inf
-            server.allowed = fact.server in (config.routing.servers or numbers)
+            for each in facts
+        ]
         shards = [
             ShardLoad(
                 key=each.key, num_bytes=each.num_bytes, load=each.num_bytes, server=each.server, pinned=each.pinned
@@ -73,7 +66,7 @@ class Router:
         self._in_flight: dict[int, tuple[ShardMove, int]] = {}
         """By shard key, with the route epoch."""
         self._fresh: set[int] = set()
-        self._disturbed: list[set[int]] = [set() for _ in numbers]
+        self._disturbed: list[set[int]] = [set() for _ in servers]
         """By server: shards that arrived or left since its last report, which counts only some of their pushes."""
         self._stuck: tuple[int, ...] = ()
 
@@ -88,19 +81,7 @@ class Router:
         """Record a server's load. Rebalancing is considered once every server that holds shards has reported.
 
         Returns: the messages to send, each with the index of its server.
-
-        Raises:
-            ProtocolError: the server or one of its shards does not exist.
         """
-        if not 0 <= load.server < self.route.num_servers:
-            raise version_error(
-                f"cannot accept a load: got servers {[load.server]}, need 0 to {self.route.num_servers - 1}"
-            )
-        if not all(0 <= key < len(self.route.shards) for key in load.keys):
-            raise version_error(
-                f"cannot accept a load of server {load.server}: got shards {load.keys},"
-                f" need 0 to {len(self.route.shards) - 1}"
-            )
         self._record_load(load)
         self._fresh.add(load.server)
         if not {shard.server for shard in self.route.shards} <= self._fresh:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import field
 
-from hpcps.protocol.control_base import ControlMessage, Finite, Natural, NonNegative, Sender, check_lengths
+from hpcps.protocol.control_base import ControlMessage, Finite, Natural, NonNegative, check_lengths
 
 __all__ = [
     "PROMPT_BATCHES",
@@ -164,8 +164,6 @@ class BatchAssignment(ControlMessage, frozen=True, kw_only=True):
         group_runs: replaces ``groups`` on the wire; see `hpcps.protocol.control_wire`.
     """
 
-    sender = Sender.COORDINATOR
-
     loader: Natural
     epoch: Natural
     index: Natural
@@ -194,8 +192,6 @@ class BatchAssignment(ControlMessage, frozen=True, kw_only=True):
 
 class EarlyExit(ControlMessage, frozen=True, kw_only=True):
     """Coordinator to the members of a group: the worker ``leaver`` has left an epoch after ``num_batches`` batches."""
-
-    sender = Sender.COORDINATOR
 
     loader: Natural
     epoch: Natural
@@ -269,8 +265,6 @@ class BarrierEnter(ControlMessage, frozen=True, kw_only=True):
 class BarrierLeave(ControlMessage, frozen=True, kw_only=True):
     """Coordinator to workers: all workers have reached the barrier."""
 
-    sender = Sender.COORDINATOR
-
     index: Natural
 
 
@@ -314,8 +308,6 @@ class PauseEnd(ControlMessage, frozen=True, kw_only=True):
         steps: the steps at which the workers have stopped, ascending, if they differ.
         is_overtaken: other groups train on, so it must let the servers know and wait for another response.
     """
-
-    sender = Sender.COORDINATOR
 
     merges: bool
     steps: list[Natural] = field(default_factory=list)

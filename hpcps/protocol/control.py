@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec import field
 
 from hpcps.core.events import ExchangeEvent, OptimizerEvent, PathEvent, ScriptEvent, TopologyEvent
-from hpcps.protocol.control_base import ControlMessage, Natural, NonNegative, Sender, check_lengths
+from hpcps.protocol.control_base import ControlMessage, Natural, NonNegative, check_lengths
 from hpcps.protocol.table_spec import TableSpec
 
 __all__ = [
@@ -67,8 +67,6 @@ class ServerFacts(ControlMessage, frozen=True, kw_only=True):
         memory_bytes: available memory; 0: unknown.
     """
 
-    sender = Sender.SERVER
-
     server: Natural
     bytes_per_s: NonNegative
     memory_bytes: Natural
@@ -92,8 +90,6 @@ class ServerLoad(ControlMessage, frozen=True, kw_only=True):
         num_late: admitted pushes that missed the window of their own step.
         staleness: mean staleness of the pushes, in versions.
     """
-
-    sender = Sender.SERVER
 
     server: Natural
     version: Natural
@@ -129,8 +125,6 @@ class Move(ControlMessage, frozen=True, kw_only=True):
         target: index of the target server.
     """
 
-    sender = Sender.COORDINATOR
-
     key: Natural
     epoch: Natural
     target: Natural
@@ -147,8 +141,6 @@ class Moved(ControlMessage, frozen=True, kw_only=True):
         seconds: time since the source server got the `Move`, by the timestamp in its bulk message; 0: unknown.
     """
 
-    sender = Sender.SERVER
-
     key: Natural
     epoch: Natural
     server: Natural
@@ -164,8 +156,6 @@ class RouteChange(ControlMessage, frozen=True, kw_only=True):
         key: the shard.
         server: index of its new server.
     """
-
-    sender = Sender.COORDINATOR
 
     epoch: Natural
     key: Natural
@@ -199,8 +189,6 @@ class StateResponse(ControlMessage, frozen=True, kw_only=True):
 
 class StartTrace(ControlMessage, frozen=True, kw_only=True):
     """Coordinator to workers: trace the next steps under this name."""
-
-    sender = Sender.COORDINATOR
 
     trace: str
 

@@ -4,23 +4,20 @@ The decoder checks every field against its type, and then calls ``__post_init__`
 
 Example:
     class Flush(ControlMessage, frozen=True, kw_only=True):
-        sender = Sender.COORDINATOR
-
         num_bytes: Natural
 """
 
 from __future__ import annotations
 
-import enum
 import functools
 import operator
 import sys
 from collections.abc import Sized
-from typing import Annotated, ClassVar, TypeAlias
+from typing import Annotated, TypeAlias
 
 import msgspec
 
-__all__ = ["ControlMessage", "Finite", "Natural", "NonNegative", "Sender", "check_lengths", "control_decoder"]
+__all__ = ["ControlMessage", "Finite", "Natural", "NonNegative", "check_lengths", "control_decoder"]
 
 Natural: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
 """Large enough for any count or size, and small enough for int64 arithmetic."""
@@ -28,23 +25,8 @@ NonNegative: TypeAlias = Annotated[float, msgspec.Meta(ge=0, le=sys.float_info.m
 Finite: TypeAlias = Annotated[float, msgspec.Meta(ge=-sys.float_info.max, le=sys.float_info.max)]
 
 
-class Sender(enum.Enum):
-    """The rank that may send a message."""
-
-    RANK = enum.auto()
-    """The world rank in its ``rank`` field; any rank of the job if it has no such field."""
-    RANK_OR_SERVER = enum.auto()
-    """The world rank in its ``rank`` field, or any server, which responds to that rank or acts on its behalf."""
-    SERVER = enum.auto()
-    """The server whose index is in its ``server`` field."""
-    COORDINATOR = enum.auto()
-    """The first server."""
-
-
 class ControlMessage(msgspec.Struct, frozen=True, tag=True, omit_defaults=True):
     """A small two-sided message. The name of a direct subclass is its tag on the wire, so it must be unique."""
-
-    sender: ClassVar[Sender] = Sender.RANK
 
     def __init_subclass__(cls) -> None:
         control_decoder.cache_clear()

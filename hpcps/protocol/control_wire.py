@@ -1,4 +1,4 @@
-"""Encodes and decodes control messages. Every field and the sender are validated before a message is handled.
+"""Encodes and decodes control messages. Every field is validated before a message is handled.
 
 A grouping is run-length coded: every worker gets the groups, so a plain list would cost W² bytes in all.
 """
@@ -6,16 +6,15 @@ A grouping is run-length coded: every worker gets the groups, so a plain list wo
 from __future__ import annotations
 
 import itertools
-from collections.abc import Container, Sequence
 
 import msgspec
 from msgspec.structs import replace
 
 from hpcps.errors import version_error
 from hpcps.protocol.batch_messages import BatchAssignment
-from hpcps.protocol.control_base import ControlMessage, Sender, control_decoder
+from hpcps.protocol.control_base import ControlMessage, control_decoder
 
-__all__ = ["check_sender", "decode_control", "encode_control"]
+__all__ = ["decode_control", "encode_control"]
 
 _ENCODER = msgspec.msgpack.Encoder(enc_hook=lambda value: value.item())  # numpy scalars
 _MAX_RANKS = 1 << 20
@@ -44,33 +43,6 @@ def decode_control(data: bytes) -> ControlMessage:
         return message
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
         raise version_error(f"cannot read a control message of {len(data)} bytes: {error}") from error
-
-
-def check_sender(message: ControlMessage, source: int, *, servers: Sequence[int], workers: Container[int]) -> None:
-    """Check that a message came from the rank that its `Sender` allows.
-
-    Args:
-        message: the received message.
-        source: world rank that sent it.
-        servers: world ranks of the servers.
-        workers: world ranks of the workers.
-
-    Raises:
-        ProtocolError: only another rank may send it, or the source is not part of the job.
-    """
-    if message.sender is Sender.COORDINATOR:
-        allowed: int | None = servers[0]
-    elif message.sender is Sender.SERVER:
-        index = getattr(message, "server", len(servers))
-        allowed = servers[index] if index < len(servers) else None
-    elif message.sender is Sender.RANK_OR_SERVER and source in servers:
-        allowed = source
-    else:
-        allowed = getattr(message, "rank", source)
-    if allowed != source or not (source in servers or source in workers):
-        raise version_error(
-            f"cannot accept {type(message).__name__} from rank {source}: only rank {allowed} may send it", rank=source
-        )
 
 
 def _pack_groups(groups: list[list[int]]) -> list[list[int]]:

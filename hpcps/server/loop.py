@@ -24,7 +24,7 @@ from hpcps.core.pacing import REAL_DEVICE, Device
 from hpcps.errors import version_error
 from hpcps.protocol.control import ClockSync, Done, EndOfData, Register, RegisterResponse, ServerFacts
 from hpcps.protocol.control_base import ControlMessage
-from hpcps.protocol.control_wire import check_sender, decode_control, encode_control
+from hpcps.protocol.control_wire import decode_control, encode_control
 from hpcps.server.context import ServerContext
 from hpcps.server.feature import Feature
 from hpcps.server.load import LoadMeter, measure_throughput
@@ -201,7 +201,6 @@ class ServerLoop:
 
     def _on_control(self, event: Control) -> None:
         message = decode_control(event.data)
-        check_sender(message, event.source, servers=self.roles.servers, workers=self._workers)
         if isinstance(message, ClockSync):
             self._traces.on_tick(message, event.came_s)
             return

@@ -26,7 +26,7 @@ from hpcps.protocol.control import (
     StateResponse,
 )
 from hpcps.protocol.control_base import ControlMessage
-from hpcps.protocol.control_wire import check_sender, decode_control, encode_control
+from hpcps.protocol.control_wire import decode_control, encode_control
 
 __all__ = ["ControlClient"]
 
@@ -159,7 +159,6 @@ class ControlClient:
                 self.on_bulk(event)
             elif isinstance(event, Control):
                 message = decode_control(event.data)
-                check_sender(message, event.source, servers=self._roles.servers, workers=self._roles.workers)
                 self._dispatch(message, event.came_s)
 
     def wait_facts(self) -> dict[int, ServerFacts]:

@@ -19,7 +19,7 @@ from hpcps.core.events import OptimizerEvent, TopologyEvent
 from hpcps.core.layout import Roles, TensorSpec
 from hpcps.protocol.batch_messages import BatchAssignment, LoaderOpen, StepReport
 from hpcps.protocol.control import DecisionReport, ServerFacts
-from hpcps.protocol.control_wire import check_sender, decode_control, encode_control
+from hpcps.protocol.control_wire import decode_control, encode_control
 from hpcps.telemetry.event_log import EventLog
 from hpcps.worker.epoch import Epoch
 from hpcps.worker.placement import place_shards
@@ -61,7 +61,7 @@ class SimulatedJob:
         self.num_messages = Counter[int]()
         """Sent and received, by rank."""
         self._sent: list[tuple[int, bytes]] = []
-        self._known, self._random, self._shown_s = frozenset(roles.workers), random.Random(0), 0.0
+        self._random, self._shown_s = random.Random(0), 0.0
         self._progress = ProgressMeter(config, events, displays=[])
         self._progress.due_s = math.inf
         self.service = self._timed(
@@ -112,7 +112,6 @@ class SimulatedJob:
 
     def _handle(self, rank: int, data: bytes) -> None:
         message = decode_control(data)
-        check_sender(message, rank, servers=self.roles.servers, workers=self._known)
         self.service.on_message(message)
 
     def _timed(self, function: Any, *arguments: Any, **options: Any) -> Any:

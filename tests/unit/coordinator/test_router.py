@@ -279,35 +279,8 @@ def test_memory_follows_the_latest_report() -> None:
     assert cluster.router._policy.servers[0].memory_bytes == 77
 
 
-# facts of servers, their rate, error
-WRONG = [
-    ([0], 1e9, r"cannot route 2 servers: got facts of \[0\]"),
-    ([0, 0], 1e9, r"got facts of \[0, 0\]"),
-    ([0, 1], 0.0, r"with rates \[0.0, 0.0\]"),
-    ([0, 1], float("inf"), r"with rates \[inf, inf\]"),
-]
-
-
-@pytest.mark.parametrize(("servers", "rate", "error"), WRONG)
-def test_invalid_initial_facts_are_refused(servers: list[int], rate: float, error: str) -> None:
-    facts = [ServerFacts(server=server, bytes_per_s=rate, memory_bytes=0) for server in servers]
-    with pytest.raises(ProtocolError, match=error):
-        Router(
-            RunConfig(),
-            make_route(2, 4),
-            facts=facts,
-            report=lambda event: None,
-        )
-
-
-def test_invalid_messages_are_refused() -> None:
+def test_a_migration_that_is_not_in_flight_is_refused() -> None:
     cluster = Cluster(make_route(2, 8))
-    with pytest.raises(ProtocolError, match=r"cannot accept a load: got servers \[2\], need 0 to 1"):
-        cluster.load(0, 1, server=2)
-    with pytest.raises(ProtocolError, match=r"cannot accept a load of server 0: got shards \[0, 8\]"):
-        cluster.load(0, 1, keys=[0, 8], pushes=[1, 1])
-    with pytest.raises(ProtocolError, match=r"got shards \[-1\], need 0 to 7"):
-        cluster.load(0, 1, keys=[-1], pushes=[1])
     move = Move(key=1, epoch=1, target=0)
     with pytest.raises(ProtocolError, match=r"shard 1 moved to server 0 in epoch 1: in flight are \[\]") as caught:
         cluster.finish(move)

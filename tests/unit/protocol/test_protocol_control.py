@@ -14,13 +14,12 @@ from hpcps.protocol.batch_messages import BarrierEnter, BarrierLeave, BatchAssig
 from hpcps.protocol.control import (
     Done,
     EndOfData,
-    Move,
     Register,
     RegisterResponse,
     ServerFacts,
 )
-from hpcps.protocol.control_base import ControlMessage, Natural, Sender
-from hpcps.protocol.control_wire import check_sender, decode_control, encode_control
+from hpcps.protocol.control_base import ControlMessage, Natural
+from hpcps.protocol.control_wire import decode_control, encode_control
 
 MESSAGES: list[ControlMessage] = [
     Register(rank=1, digest="ab-cd", route="{}", tensors="[]", rules=['"ü\\"']),
@@ -136,47 +135,15 @@ def test_a_script_may_log_any_number() -> None:
     assert decode_control(encode_control(message)) == message
 
 
-# message, who sent it, whether that is right; ranks 0 and 1 serve, 2 and 3 work
-SENDERS = [
-    (Done(rank=3), 3, True),
-    (Done(rank=3), 2, False),
-    (Done(rank=0), 0, True),
-    (Done(rank=7), 7, False),
-    (EndOfData(generation=0, group=0, clocks={0: 7}), 2, True),
-    (EndOfData(generation=0, group=0, clocks={0: 7}), 9, False),
-    (ServerFacts(server=1, bytes_per_s=1e9, memory_bytes=5), 1, True),
-    (ServerFacts(server=1, bytes_per_s=1e9, memory_bytes=5), 0, False),
-    (ServerFacts(server=2, bytes_per_s=1e9, memory_bytes=5), 2, False),
-    (BarrierLeave(index=1), 0, True),
-    (BarrierLeave(index=1), 1, False),
-    (MESSAGES[4], 1, False),
-    (Move(key=0, epoch=1, target=1), 0, True),
-    (Move(key=0, epoch=1, target=1), 2, False),
-]
-
-
-@pytest.mark.parametrize(("message", "source", "fine"), SENDERS)
-def test_a_message_with_a_wrong_sender_is_refused(message: ControlMessage, source: int, fine: bool) -> None:
-    if fine:
-        check_sender(message, source, servers=(0, 1), workers=(2, 3))
-        return
-    with pytest.raises(ProtocolError, match=f"cannot accept {type(message).__name__} from rank {source}: only rank"):
-        check_sender(message, source, servers=(0, 1), workers=(2, 3))
-
-
 def test_another_package_can_declare_a_message() -> None:
     decode_control(encode_control(Done(rank=3)))  # the decoder exists before the new message does
 
     class Flush(ControlMessage, frozen=True, kw_only=True):
-        sender = Sender.COORDINATOR
-
         num_bytes: Natural
 
     assert decode_control(encode_control(Flush(num_bytes=3))) == Flush(num_bytes=3)
     with pytest.raises(ProtocolError, match="Expected .* at `..num_bytes"):
         decode_control(encode_control(Flush(num_bytes=-1)))
-    with pytest.raises(ProtocolError, match="only rank 0 may send it"):
-        check_sender(Flush(num_bytes=3), 1, servers=(0, 1), workers=(2, 3))
 
 
 @settings(deadline=None, max_examples=300, derandomize=True)
