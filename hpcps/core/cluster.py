@@ -1,29 +1,33 @@
-"""Describes the cluster: its hosts, their devices, and where each rank runs. Data only; it probes nothing."""
+"""Describes the cluster: each rank with its host and devices, and the hosts' links. Data only; it probes nothing."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from hpcps.core.units import format_bit_rate
 
-__all__ = ["Cluster", "Host", "HostLink", "RankPlace"]
+__all__ = ["HostLink", "RankFacts"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Host:
-    """One machine.
+class RankFacts:
+    """What a rank reports about itself at start-up."""
 
-    Args:
-        name: host name as the launcher knows it.
-        num_cores: cores that this job may use on it, at least 1.
-        memory_bytes: its total memory.
-        gpus: one entry per GPU that a rank sees; empty on a CPU-only host.
-    """
-
-    name: str
-    num_cores: int = 1
-    memory_bytes: int = 0
-    gpus: tuple[str, ...] = ()
+    host: str
+    local_rank: int
+    cpus: tuple[int, ...]
+    """Its CPU affinity, in the operating system's numbering."""
+    memory_bytes: int
+    gpus: tuple[str, ...]
+    """Its visible GPUs in device order, by names that all ranks of the host agree on."""
+    versions: str
+    settings: Mapping[str, str]
+    """Its non-default settings, each with its source."""
+    began_s: float
+    """Its start time on the wall clock."""
+    component: int = 0
+    """Its component in a heterogeneous Slurm job."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,30 +51,3 @@ class HostLink:
     def __str__(self) -> str:
         rate = format_bit_rate(self.bytes_per_s) if self.bytes_per_s else ""
         return f"{self.host}: {', '.join(filter(None, [self.interface, self.way, rate]))}"
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RankPlace:
-    """Where one rank runs: world rank, host, local rank, and the component index in a heterogeneous Slurm job.
-
-    A rank that ``is_gpu_hidden`` sees none of its host's GPUs.
-    """
-
-    rank: int
-    host: str
-    local_rank: int
-    component: int = 0
-    is_gpu_hidden: bool = False
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Cluster:
-    """All hosts of a job and the place of every rank, in rank order."""
-
-    hosts: tuple[Host, ...]
-    places: tuple[RankPlace, ...]
-
-    @property
-    def world_size(self) -> int:
-        """Number of ranks."""
-        return len(self.places)

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections import Counter
+import itertools
+from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import dataclass
 
-from hpcps.core.cluster import Cluster, Host, RankPlace
-from hpcps.core.endpoints import host_of, match_name
+from hpcps.core.cluster import RankFacts
+from hpcps.core.config import RunConfig
 from hpcps.core.layout import Roles
 from hpcps.core.units import counted
 from hpcps.errors import LaunchError
 
-__all__ = ["PlaceRoles", "RolesDecision", "spread_devices"]
+__all__ = ["RolesDecision", "choose_roles", "spread_devices"]
 
 SIMILAR_MEMORY_FRAC = 0.9
 """Hosts with at least this fraction of a larger host's memory count as equal, since identical nodes differ in what
@@ -28,122 +29,87 @@ class RolesDecision:
     reason: str
 
 
-@dataclass(frozen=True)
-class PlaceRoles:
-    """Choose the server ranks; all other ranks are workers.
+def choose_roles(ranks: Sequence[RankFacts], config: RunConfig, *, holders: Sequence[str] = ()) -> RolesDecision:
+    """Choose the servers among two or more ranks; all others are workers.
 
-    A single rank has both roles. Otherwise servers go to ranks for which their host has no GPU, then to the first
-    component of a heterogeneous Slurm job, then to hosts without any GPU, then to hosts with the most memory. Among
-    equal hosts they are spread by local rank, and ties go to the lower rank.
+    Servers go to ranks for which their host has no GPU, then to the first component of a heterogeneous Slurm job, then
+    to hosts without any GPU, then to hosts with the most memory. Among equal hosts they are spread by local rank, and
+    ties go to the lower rank.
 
-    With replicas, two things count more than memory: that the hosts with an earlier attempt's
-    in-memory checkpoints get a server to read them, and that the servers span enough hosts.
+    With replicas, two things count more than memory: that the hosts with an earlier attempt's in-memory checkpoints
+    get a server to read them, and that the servers span enough hosts.
 
     Args:
-        server_num: number of servers, at least 1.
-        worker_num: number of workers; 0: all remaining ranks.
-        server_endpoints: host or host:port of the servers in order, reused round-robin if there are too few.
-        worker_endpoints: host or host:port of the workers; no worker may run elsewhere.
-        replicas: the number of other servers' hosts that are to hold each server's state.
+        ranks: in rank order.
+        config: the numbers of both roles, and their endpoints as hostnames of the ranks. The servers' are reused
+            round-robin if there are too few, and no worker may run outside the workers'.
+        holders: the hosts that have in-memory checkpoints, the one with the newest first.
+
+    Raises:
+        LaunchError: the roles do not add up to the world size, no worker is left, or an endpoint names a host that
+            is not in the job or has no free rank.
     """
+    _check_settings(config, ranks)
+    worker_hosts = Counter(config.worker_endpoints)
+    if config.server_endpoints:
+        servers = _by_endpoints(config, ranks)
+        how = "hosts given by server_endpoints"
+    else:
+        replicas = config.checkpoint.replicas
+        order = _by_preference(ranks, worker_hosts, replicas=replicas, holders=holders)
+        servers = _named_workers_last(order, ranks, worker_hosts)[: config.server_num]
+        spread = "hosts for replicas, then " if replicas else ""
+        how = f"hosts without a GPU first, then {spread}most memory, then lowest rank"
+        if any(each.gpus for each in ranks) and _spare_ranks(ranks).issuperset(servers):
+            how = "ranks that no GPU needs"
+        if any(each.component for each in ranks) and not any(ranks[rank].component for rank in servers):
+            how = "the job's first component"
+    workers = tuple(rank for rank in range(len(ranks)) if rank not in servers)
+    _check_workers(workers, ranks, worker_hosts)
+    roles = Roles(servers=tuple(sorted(servers)), workers=workers)
+    names = ", ".join(f"rank {rank} on {ranks[rank].host}" for rank in roles.servers)
+    return RolesDecision(roles=roles, reason=f"servers: {names} ({how})")
 
-    server_num: int
-    worker_num: int
-    _: KW_ONLY
-    server_endpoints: tuple[str, ...] = ()
-    worker_endpoints: tuple[str, ...] = ()
-    replicas: int = 0
 
-    def decide(self, cluster: Cluster, *, holders: Sequence[str] = ()) -> RolesDecision:
-        """Choose the roles.
-
-        Args:
-            cluster: the hosts and ranks.
-            holders: the hosts that have in-memory checkpoints, the one with the newest first.
-
-        Raises:
-            LaunchError: the roles do not add up to the world size, no worker is left, or an endpoint names a host that
-                is not in the job or has no free rank.
-        """
-        if cluster.world_size == 1:
-            reason = "one rank: server and worker in one process"
-            if self.server_num > 1 or self.worker_num > 1:
-                reason += f" (requested: {counted(self.server_num, 'server')}, {counted(self.worker_num, 'worker')})"
-            return RolesDecision(roles=Roles(servers=(0,), workers=(0,)), reason=reason)
-        self._check_sum(cluster.world_size)
-        worker_hosts = Counter(_find_host(endpoint, cluster, "worker") for endpoint in self.worker_endpoints)
-        if self.server_endpoints:
-            servers = self._by_endpoints(cluster)
-            how = "hosts given by server_endpoints"
-        else:
-            order = _by_preference(cluster, set(worker_hosts), replicas=self.replicas, holders=holders)
-            order = _named_workers_last(order, worker_hosts)
-            servers = [place.rank for place in order[: self.server_num]]
-            spread = "hosts for replicas, then " if self.replicas else ""
-            how = f"hosts without a GPU first, then {spread}most memory, then lowest rank"
-            if any(host.gpus for host in cluster.hosts) and _spare_ranks(cluster).issuperset(servers):
-                how = "ranks that no GPU needs"
-            if any(place.component for place in cluster.places) and not any(
-                cluster.places[rank].component for rank in servers
-            ):
-                how = "the job's first component"
-        roles = Roles(
-            servers=tuple(sorted(servers)),
-            workers=tuple(rank for rank in range(cluster.world_size) if rank not in servers),
+def _check_settings(config: RunConfig, ranks: Sequence[RankFacts]) -> None:
+    servers = counted(config.server_num, "server")
+    need = config.server_num + config.worker_num
+    if not config.worker_num and len(ranks) <= need:
+        raise LaunchError(
+            f"cannot place roles: got {counted(len(ranks), 'rank')} for {servers}, need at least 1 more to train;"
+            f" start {need + 1} ranks or more, or lower --server-num"
         )
-        _check_workers(roles, cluster, worker_hosts)
-        names = ", ".join(f"rank {rank} on {cluster.places[rank].host}" for rank in roles.servers)
-        return RolesDecision(roles=roles, reason=f"servers: {names} ({how})")
-
-    def _check_sum(self, world_size: int) -> None:
-        if self.worker_num == 0 and world_size <= self.server_num:
+    if config.worker_num and len(ranks) != need:
+        raise LaunchError(
+            f"cannot place roles: got {len(ranks)} ranks, need {counted(config.worker_num, 'worker')} + {servers} ="
+            f" {need}; start {need} ranks or change --worker-num or --server-num"
+        )
+    if (count := len(config.server_endpoints)) > config.server_num:
+        raise LaunchError(
+            f"cannot place servers: got {count} server endpoints, need at most {config.server_num}; pass --server-num"
+            f" {count} or fewer endpoints"
+        )
+    hosts = dict.fromkeys(each.host for each in ranks)
+    for role, endpoints in (("worker", config.worker_endpoints), ("server", config.server_endpoints)):
+        if unknown := [host for host in endpoints if host not in hosts]:
             raise LaunchError(
-                f"cannot place roles: got {counted(world_size, 'rank')} for {counted(self.server_num, 'server')},"
-                f" need at least 1 more to train; start {self.server_num + 1} ranks or more, or lower --server-num"
+                f"cannot find the host of {role} endpoint {unknown[0]!r}: the job has {list(hosts)}, need one of these;"
+                f" correct --{role}-endpoints or start ranks there"
             )
-        need = self.server_num + self.worker_num
-        if self.worker_num > 0 and world_size != need:
+
+
+def _by_endpoints(config: RunConfig, ranks: Sequence[RankFacts]) -> list[int]:
+    """Return a rank for each server: the first free rank on the host of its endpoint, if possible one without GPUs."""
+    servers: list[int] = []
+    for host in itertools.islice(itertools.cycle(config.server_endpoints), config.server_num):
+        free = [rank for rank, each in enumerate(ranks) if each.host == host and rank not in servers]
+        if not free:
             raise LaunchError(
-                f"cannot place roles: got {world_size} ranks, need {counted(self.worker_num, 'worker')} +"
-                f" {counted(self.server_num, 'server')} = {need}; start {need} ranks or change --worker-num"
-                " or --server-num"
+                f"cannot place server {len(servers)} on {host!r}: no rank of the job is free there, need 1;"
+                " start more ranks on that host or name other endpoints"
             )
-
-    def _by_endpoints(self, cluster: Cluster) -> list[int]:
-        """Return a rank for each server: the first free rank on the host of its endpoint."""
-        endpoints = self.server_endpoints
-        if len(endpoints) > self.server_num:
-            raise LaunchError(
-                f"cannot place servers: got {len(endpoints)} server endpoints, need at most {self.server_num};"
-                f" pass --server-num {len(endpoints)} or fewer endpoints"
-            )
-        servers: list[int] = []
-        for index in range(self.server_num):
-            endpoint = endpoints[index % len(endpoints)]
-            host = _find_host(endpoint, cluster, "server")
-            free = [
-                (not place.is_gpu_hidden, place.local_rank, place.rank)
-                for place in cluster.places
-                if place.host == host and place.rank not in servers
-            ]
-            if not free:
-                raise LaunchError(
-                    f"cannot place server {index} on {endpoint!r}: no rank of the job is free there, need 1;"
-                    " start more ranks on that host or name other endpoints"
-                )
-            servers.append(min(free)[-1])
-        return servers
-
-
-def _find_host(endpoint: str, cluster: Cluster, role: str) -> str:
-    """Return the host of an endpoint. Either name may omit the domain."""
-    names = [host.name for host in cluster.hosts]
-    if host := match_name(endpoint if endpoint in names else host_of(endpoint), names):
-        return host
-    raise LaunchError(
-        f"cannot find the host of {role} endpoint {endpoint!r}: the job has {names}, need one of these;"
-        f" correct --{role}-endpoints or start ranks there"
-    )
+        servers.append(min(free, key=lambda rank: (bool(ranks[rank].gpus), ranks[rank].local_rank)))
+    return servers
 
 
 def spread_devices(seen: Sequence[Sequence[str]], *, besides: Collection[str] = ()) -> list[str]:
@@ -166,75 +132,78 @@ def spread_devices(seen: Sequence[Sequence[str]], *, besides: Collection[str] = 
 
 
 def _by_preference(
-    cluster: Cluster, worker_hosts: set[str], *, replicas: int, holders: Sequence[str]
-) -> list[RankPlace]:
+    ranks: Sequence[RankFacts], worker_hosts: Collection[str], *, replicas: int, holders: Sequence[str]
+) -> list[int]:
     """Sort the ranks by their suitability as servers."""
-    tiers = _memory_tiers(cluster.hosts)
-    gpus = {host.name: bool(host.gpus) for host in cluster.hosts}
+    tiers = _memory_tiers(ranks)
+    with_gpus = {each.host for each in ranks if each.gpus}
+    spare = _spare_ranks(ranks)
 
-    spare = _spare_ranks(cluster)
+    def kind(rank: int) -> tuple[bool, bool, int, bool]:
+        host = ranks[rank].host
+        return host in worker_hosts, rank not in spare, ranks[rank].component, host in with_gpus
 
-    def kind(place: RankPlace) -> tuple[bool, bool, int, bool]:
-        return place.host in worker_hosts, place.rank not in spare, place.component, gpus[place.host]
-
-    order = sorted(cluster.places, key=lambda place: (kind(place), tiers[place.host], place.local_rank, place.rank))
+    order = sorted(range(len(ranks)), key=lambda rank: (kind(rank), tiers[ranks[rank].host], ranks[rank].local_rank))
     if not replicas:
         return order
-    best: dict[str, RankPlace] = {}
-    for place in order:
-        best.setdefault(place.host, place)
+    best: dict[str, int] = {}
+    for rank in order:
+        best.setdefault(ranks[rank].host, rank)
     hosts = dict.fromkeys([*holders, *list(best)[: replicas + 1]])
-    turns = {best[host].rank: turn for turn, host in enumerate(hosts)}
-    return sorted(order, key=lambda place: (kind(place), turns.get(place.rank, len(turns))))
+    turns = {best[host]: turn for turn, host in enumerate(hosts)}
+    return sorted(order, key=lambda rank: (kind(rank), turns.get(rank, len(turns))))
 
 
-def _named_workers_last(order: Sequence[RankPlace], worker_hosts: Counter[str]) -> list[RankPlace]:
+def _named_workers_last(order: Sequence[int], ranks: Sequence[RankFacts], worker_hosts: Counter[str]) -> list[int]:
     """Keep a rank for each worker endpoint: the least suitable servers of its host."""
     num_seen: Counter[str] = Counter()
     is_kept = {}
-    for place in reversed(order):
-        is_kept[place.rank] = num_seen[place.host] < worker_hosts[place.host]
-        num_seen[place.host] += 1
-    return sorted(order, key=lambda place: is_kept[place.rank])
+    for rank in reversed(order):
+        host = ranks[rank].host
+        is_kept[rank] = num_seen[host] < worker_hosts[host]
+        num_seen[host] += 1
+    return sorted(order, key=is_kept.__getitem__)
 
 
-def _spare_ranks(cluster: Cluster) -> set[int]:
+def _spare_ranks(ranks: Sequence[RankFacts]) -> set[int]:
     """The ranks that are left over when each GPU of a host has one."""
-    num_free = {host.name: len(host.gpus) for host in cluster.hosts}
+    free: dict[str, set[str]] = defaultdict(set)
+    for each in ranks:
+        free[each.host].update(each.gpus)
     spare = set()
-    for place in sorted(cluster.places, key=lambda place: -place.local_rank):
-        if num_free[place.host] and not place.is_gpu_hidden:
-            num_free[place.host] -= 1
+    for rank, each in sorted(enumerate(ranks), key=lambda pair: -pair[1].local_rank):
+        if free[each.host] and each.gpus:
+            free[each.host].pop()
         else:
-            spare.add(place.rank)
+            spare.add(rank)
     return spare
 
 
-def _memory_tiers(hosts: tuple[Host, ...]) -> dict[str, int]:
+def _memory_tiers(ranks: Sequence[RankFacts]) -> dict[str, int]:
     """Return each host's memory tier, 0 for the largest. A tier ends below 0.9 of its largest host's memory."""
     tiers: dict[str, int] = {}
     tier = -1
     first_bytes = 0
-    for host in sorted(hosts, key=lambda host: (-host.memory_bytes, host.name)):
-        if tier < 0 or host.memory_bytes < SIMILAR_MEMORY_FRAC * first_bytes:
+    for each in sorted(ranks, key=lambda each: -each.memory_bytes):
+        if tier < 0 or each.memory_bytes < SIMILAR_MEMORY_FRAC * first_bytes:
             tier = tier + 1
-            first_bytes = host.memory_bytes
-        tiers[host.name] = tier
+            first_bytes = each.memory_bytes
+        tiers.setdefault(each.host, tier)
     return tiers
 
 
-def _check_workers(roles: Roles, cluster: Cluster, worker_hosts: Counter[str]) -> None:
+def _check_workers(workers: Sequence[int], ranks: Sequence[RankFacts], worker_hosts: Counter[str]) -> None:
     """Check that all workers run on hosts that ``worker_endpoints`` allows, and as named if it names each one."""
-    for rank in roles.workers:
-        host = cluster.places[rank].host
+    for rank in workers:
+        host = ranks[rank].host
         if worker_hosts and host not in worker_hosts:
             raise LaunchError(
                 f"cannot place worker rank {rank} on {host!r}: worker endpoints allow {sorted(worker_hosts)};"
                 " add the host to --worker-endpoints or start no rank there",
                 rank=rank,
             )
-    placed = Counter(cluster.places[rank].host for rank in roles.workers)
-    if worker_hosts.total() == len(roles.workers) and placed != worker_hosts:
+    placed = Counter(ranks[rank].host for rank in workers)
+    if worker_hosts.total() == len(workers) and placed != worker_hosts:
         host = min(worker_hosts - placed)
         raise LaunchError(
             f"cannot place {worker_hosts[host]} workers on {host!r}, as the worker endpoints say: it has ranks for"

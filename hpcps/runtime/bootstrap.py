@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import importlib.metadata
 import logging
 import os
@@ -20,10 +19,10 @@ from hpcps import kernels
 from hpcps.checkpoint.replicas import last_written_s
 from hpcps.comm.tracing import trace_on_signal
 from hpcps.coordinator.progress_meter import ProgressMeter
-from hpcps.core.cluster import Cluster, Host, RankPlace
 from hpcps.core.config import DEFAULT_DIR, LAUNCH_VARIABLE, RunConfig
 from hpcps.core.emulation import Emulation
 from hpcps.core.events import NetworkEvent, RunEvent
+from hpcps.core.layout import Roles
 from hpcps.core.settings import COMMAND_LINE, SLURM, Resolved, changed, nested_layer, resolve
 from hpcps.core.units import counted
 from hpcps.errors import LaunchError
@@ -43,7 +42,7 @@ from hpcps.launch.probes import port_rates
 from hpcps.launch.slurm import check_step, component_of, components, is_requeued, settings_of
 from hpcps.launch.sockets import warn_of_silent_peers
 from hpcps.launch.threads import binding_warning, choose_threads
-from hpcps.policy.placement import PlaceRoles, RolesDecision
+from hpcps.policy.placement import RolesDecision, choose_roles
 from hpcps.runtime.assembly import (
     RankContext,
     build_single_process,
@@ -140,22 +139,6 @@ def place_roles(world: World, config: RunConfig, *, holders: Sequence[str] = ())
 
     Collective: all ranks.
     """
-    hosts: dict[str, Host] = {}
-    for facts in world.ranks:
-        host = hosts.get(facts.host) or Host(
-            name=facts.host, num_cores=facts.num_cores, memory_bytes=facts.memory_bytes
-        )
-        hosts[facts.host] = dataclasses.replace(host, gpus=tuple(dict.fromkeys((*host.gpus, *facts.gpus))))
-    places = tuple(
-        RankPlace(
-            rank=rank,
-            host=facts.host,
-            local_rank=facts.local_rank,
-            component=facts.component,
-            is_gpu_hidden=not facts.gpus,
-        )
-        for rank, facts in enumerate(world.ranks)
-    )
     locate = partial(
         locate_endpoints,
         environ=os.environ,
@@ -164,9 +147,7 @@ def place_roles(world: World, config: RunConfig, *, holders: Sequence[str] = ())
         gather=partial(gather_texts, world.control),
     )
     endpoints = {name: locate(getattr(config, name)) for name in ("server_endpoints", "worker_endpoints")}
-    cluster = Cluster(hosts=tuple(hosts.values()), places=places)
-    policy = PlaceRoles(config.server_num, config.worker_num, replicas=config.checkpoint.replicas, **endpoints)
-    return policy.decide(cluster, holders=holders)
+    return choose_roles(world.ranks, config.replace(**endpoints), holders=holders)
 
 
 def _num_servers(config: RunConfig, world: World, source: str) -> int:
@@ -281,10 +262,8 @@ def _check_descriptors(world: World, *, first_server: int) -> None:
 
 def _start_single_process(process: ProcessState, config: RunConfig) -> Job:
     """Start a job whose only process is both server and worker."""
-    host = socket.gethostname()
-    process.hosts = (host,)
-    cluster = Cluster(hosts=(Host(name=host),), places=(RankPlace(rank=0, host=host, local_rank=0),))
-    roles = PlaceRoles(config.server_num, config.worker_num).decide(cluster).roles
+    process.hosts = (socket.gethostname(),)
+    roles = Roles(servers=(0,), workers=(0,))
     Emulation(config).check(roles)
     directory = run_dir(config.log.dir or (DEFAULT_DIR if config.log.trace_at else ""), world_size=1)
     displays = open_displays(config.log, is_alone=True, restarts=_is_restart())

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, TypeVar
 import msgspec
 import numpy as np
 
+from hpcps.core.cluster import RankFacts
 from hpcps.errors import LaunchError
 from hpcps.transport.script_world import all_ranks, import_mpi, show_all_ranks
 from hpcps.transport.wakeup import find_event_loops
@@ -28,7 +29,6 @@ if TYPE_CHECKING:
     from mpi4py import MPI
 
 __all__ = [
-    "RankFacts",
     "World",
     "abort_world",
     "gather_texts",
@@ -47,31 +47,6 @@ _FINALIZE_POLL_S = 0.01
 
 _event_loops: frozenset[int] | None = None
 """The epoll descriptors of the loaded MPI library."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RankFacts:
-    """What a rank reports about itself at start-up."""
-
-    host: str
-    local_rank: int
-    cpus: tuple[int, ...]
-    """Its CPU affinity, in the operating system's numbering."""
-    memory_bytes: int
-    gpus: tuple[str, ...]
-    """Its visible GPUs in device order, by names that all ranks of the host agree on."""
-    versions: str
-    settings: Mapping[str, str]
-    """Its non-default settings, each with its source."""
-    began_s: float
-    """Its start time on the wall clock."""
-    component: int = 0
-    """Its component in a heterogeneous Slurm job."""
-
-    @property
-    def num_cores(self) -> int:
-        """Number of CPUs that the rank may run on."""
-        return len(self.cpus)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

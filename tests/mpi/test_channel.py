@@ -57,7 +57,7 @@ def test_world_knows_every_rank(ranks: Ranks) -> None:
         by_host: dict[str, list[int]] = {}
         for facts in world.ranks:
             by_host.setdefault(facts.host, []).append(facts.local_rank)
-            assert facts.num_cores >= 1 and facts.memory_bytes > 0
+            assert len(facts.cpus) >= 1 and facts.memory_bytes > 0
         assert all(sorted(local) == list(range(len(local))) for local in by_host.values())
 
     ranks.check(check)

@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from rank_facts import ranks_on
 
-from hpcps.core.cluster import Cluster, Host, RankPlace
+from hpcps.core.config import RunConfig
 from hpcps.core.layout import Grouping, TensorSpec, digest
-from hpcps.core.units import GiB
 from hpcps.policy.cost_model import CostModel, WorkerFacts
 from hpcps.policy.grouping import GroupingDecision, choose_groups
-from hpcps.policy.placement import PlaceRoles
+from hpcps.policy.placement import choose_roles
 from hpcps.policy.routing import PlaceShards
 
 speeds_by_rank = st.dictionaries(
@@ -136,19 +136,13 @@ def test_shards_of_a_space_are_even_and_reach_every_server(tensors: list[TensorS
     server_num=st.integers(1, 4),
 )
 def test_roles_cover_the_ranks_and_spare_gpus(hosts: list[tuple[bool, int, int]], server_num: int) -> None:
-    described = tuple(
-        Host(name=f"h{index}", memory_bytes=memory * GiB, gpus=("A100",) if gpu else ())
-        for index, (gpu, memory, _) in enumerate(hosts)
-    )
-    slots = [(index, local) for index, (_, _, ranks) in enumerate(hosts) for local in range(ranks)]
-    places = tuple(RankPlace(rank=rank, host=f"h{host}", local_rank=local) for rank, (host, local) in enumerate(slots))
-    cluster = Cluster(hosts=described, places=places)
-    if cluster.world_size <= server_num:
+    described = {f"h{index}": (int(gpu), memory) for index, (gpu, memory, _) in enumerate(hosts)}
+    ranks = ranks_on(described, [f"h{index}" for index, (_, _, count) in enumerate(hosts) for _ in range(count)])
+    if len(ranks) <= server_num:
         return
-    roles = PlaceRoles(server_num, cluster.world_size - server_num).decide(cluster).roles
+    roles = choose_roles(ranks, RunConfig(server_num=server_num, worker_num=len(ranks) - server_num)).roles
     assert len(roles.servers) == server_num
-    assert sorted(roles.servers + roles.workers) == list(range(cluster.world_size))
-    has_gpu = {host.name: bool(host.gpus) for host in described}
-    num_cpu_ranks = sum(not has_gpu[place.host] for place in places)
-    num_cpu_servers = sum(not has_gpu[places[rank].host] for rank in roles.servers)
+    assert sorted(roles.servers + roles.workers) == list(range(len(ranks)))
+    num_cpu_ranks = sum(not each.gpus for each in ranks)
+    num_cpu_servers = sum(not ranks[rank].gpus for rank in roles.servers)
     assert num_cpu_servers == min(server_num, num_cpu_ranks)

@@ -7,17 +7,18 @@ import subprocess
 import sys
 
 import pytest
+from rank_facts import ranks_on
 
 from hpcps.cli import launch, launch_command
 from hpcps.cli.implied_flags import read_launch_request
 from hpcps.cli.launch_command import job_command
 from hpcps.cli.main import main
-from hpcps.core.cluster import Cluster, Host, RankPlace
+from hpcps.core.config import RunConfig
 from hpcps.errors import LaunchError
 from hpcps.launch import host_identity
 from hpcps.launch.host_identity import Identity
 from hpcps.launch.mpirun import Launcher
-from hpcps.policy.placement import PlaceRoles
+from hpcps.policy.placement import choose_roles
 from hpcps.runtime.start_settings import locate_endpoints
 
 LOOPBACK = ("127.0.0.1", "::1")
@@ -160,11 +161,11 @@ def test_ranks_of_another_launcher_claim_their_endpoints(network):
 
 
 def test_each_host_gets_the_workers_that_are_named():
-    places = tuple(RankPlace(rank=rank, host=host, local_rank=rank % 2) for rank, host in enumerate("aabb"))
-    cluster = Cluster(hosts=(Host(name="a"), Host(name="b")), places=places)
-    assert PlaceRoles(1, 3, worker_endpoints=tuple("aab")).decide(cluster).roles.servers == (2,)
+    ranks = ranks_on(dict.fromkeys("ab", (0, 0)), "aabb")
+    config = RunConfig(worker_num=3, worker_endpoints=tuple("aab"))
+    assert choose_roles(ranks, config).roles.servers == (2,)
     with pytest.raises(LaunchError, match=r"cannot place 2 workers on 'a', .* it has ranks for 1"):
-        PlaceRoles(1, 3, server_endpoints=("a",), worker_endpoints=tuple("aab")).decide(cluster)
+        choose_roles(ranks, config.replace(server_endpoints=("a",)))
 
 
 def test_a_host_says_who_it_is():

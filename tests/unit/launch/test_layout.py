@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-import pytest
+from dataclasses import replace
 
-from hpcps.core.cluster import Cluster, Host, RankPlace
+import pytest
+from rank_facts import ranks_on
+
+from hpcps.core.config import RunConfig
 from hpcps.core.emulation import worker_device
 from hpcps.core.settings import nested_layer, resolve
 from hpcps.launch.layout import Layout, gpu_layout, replace_lost
 from hpcps.launch.slurm import Node, job_nodes
-from hpcps.policy.placement import PlaceRoles
+from hpcps.policy.placement import choose_roles
 from hpcps.runtime.start_settings import follow_hosts
 
 SHOWN = """JobId=3 HetJobId=3 HetJobOffset=0 JobName=x
@@ -77,20 +80,10 @@ def test_tasks_with_several_gpus_each_keep_them():
 
 @pytest.mark.parametrize(("blind", "server"), [(None, 4), (7, 7)])
 def test_the_server_takes_the_rank_that_has_no_gpu(blind, server):
-    hosts = (
-        Host(name="big", memory_bytes=9, gpus=tuple("0123")),
-        Host(name="small", memory_bytes=1, gpus=tuple("0123")),
-    )
-    places = tuple(
-        RankPlace(
-            rank=rank,
-            host="big" if rank < 4 else "small",
-            local_rank=rank - 4 * (rank >= 4),
-            is_gpu_hidden=rank == blind,
-        )
-        for rank in range(9)
-    )
-    assert PlaceRoles(1, 0).decide(Cluster(hosts=hosts, places=places)).roles.servers == (server,)
+    ranks = ranks_on({"big": (4, 9), "small": (4, 1)}, ["big"] * 4 + ["small"] * 5)
+    if blind is not None:
+        ranks[blind] = replace(ranks[blind], gpus=())
+    assert choose_roles(ranks, RunConfig()).roles.servers == (server,)
 
 
 @pytest.mark.parametrize(

@@ -3,23 +3,26 @@
 from __future__ import annotations
 
 import pytest
+from rank_facts import ranks_on
 
-from hpcps.core.cluster import Cluster, Host, RankPlace
-from hpcps.core.units import GiB
+from hpcps.core.cluster import RankFacts
+from hpcps.core.config import CheckpointConfig, RunConfig
+from hpcps.core.endpoints import host_of, match_name
 from hpcps.errors import LaunchError
-from hpcps.policy.placement import PlaceRoles, spread_devices
+from hpcps.policy.placement import RolesDecision, choose_roles, spread_devices
 
 
-def cluster_of(hosts: dict[str, tuple[int, int]], rank_hosts: str) -> Cluster:
-    """Hosts as name to (GPUs, memory in GiB); rank_hosts names the host of each rank, by words."""
-    places: list[RankPlace] = []
-    for rank, name in enumerate(rank_hosts.split()):
-        local_rank = sum(place.host == name for place in places)
-        places.append(RankPlace(rank=rank, host=name, local_rank=local_rank))
-    described = tuple(
-        Host(name=name, memory_bytes=memory * GiB, gpus=("V100",) * gpus) for name, (gpus, memory) in hosts.items()
-    )
-    return Cluster(hosts=described, places=tuple(places))
+def cluster_of(hosts: dict[str, tuple[int, int]], rank_hosts: str) -> list[RankFacts]:
+    return ranks_on(hosts, rank_hosts.split())
+
+
+def place(ranks: list[RankFacts], server_num: int, worker_num: int, **endpoints: tuple[str, ...]) -> RolesDecision:
+    """Match the endpoints by name, as ``locate_endpoints`` does first, and choose the roles."""
+    hosts = {each.host for each in ranks}
+    located = {
+        name: tuple(match_name(host_of(each), hosts) or each for each in given) for name, given in endpoints.items()
+    }
+    return choose_roles(ranks, RunConfig(server_num=server_num, worker_num=worker_num, **located))
 
 
 GPU = {"g1": (4, 512), "g2": (4, 512)}
@@ -45,19 +48,11 @@ def test_placement_table(
     hosts: dict[str, tuple[int, int]], rank_hosts: str, server_num: int, servers: tuple[int, ...]
 ) -> None:
     cluster = cluster_of(hosts, rank_hosts)
-    decision = PlaceRoles(server_num, 0).decide(cluster)
+    decision = place(cluster, server_num, 0)
     assert decision.roles.servers == servers
-    assert decision.roles.workers == tuple(rank for rank in range(cluster.world_size) if rank not in servers)
+    assert decision.roles.workers == tuple(rank for rank in range(len(cluster)) if rank not in servers)
     assert not decision.roles.is_single_process
-    assert f"{servers[0]} on {cluster.places[servers[0]].host}" in decision.reason
-
-
-@pytest.mark.parametrize(("server_num", "worker_num"), [(1, 0), (1, 1), (2, 6)])
-def test_a_world_of_one_is_server_and_worker(server_num: int, worker_num: int) -> None:
-    decision = PlaceRoles(server_num, worker_num).decide(cluster_of({"a": (0, 8)}, "a"))
-    assert decision.roles.is_single_process
-    assert decision.roles.servers == (0,)
-    assert ("requested: 2 servers, 6 workers" in decision.reason) is (server_num == 2)
+    assert f"{servers[0]} on {cluster[servers[0]].host}" in decision.reason
 
 
 # endpoints, servers wanted, server ranks, in a job of "c1 c1 c2 c2 g1 g1"
@@ -75,22 +70,22 @@ ENDPOINTS = [
 @pytest.mark.parametrize(("endpoints", "server_num", "servers"), ENDPOINTS)
 def test_endpoint_table(endpoints: tuple[str, ...], server_num: int, servers: tuple[int, ...]) -> None:
     cluster = cluster_of(ALIKE, "c1 c1 c2 c2 g1 g1")
-    assert PlaceRoles(server_num, 0, server_endpoints=endpoints).decide(cluster).roles.servers == servers
+    assert place(cluster, server_num, 0, server_endpoints=endpoints).roles.servers == servers
 
 
 def test_addresses_are_compared_in_full() -> None:
     cluster = cluster_of({"10.0.0.1": (0, 8), "10.0.0.2": (0, 8)}, "10.0.0.1 10.0.0.2")
-    assert PlaceRoles(1, 0, server_endpoints=("10.0.0.2:99",)).decide(cluster).roles.servers == (1,)
+    assert place(cluster, 1, 0, server_endpoints=("10.0.0.2:99",)).roles.servers == (1,)
     with pytest.raises(LaunchError, match=r"cannot find the host of server endpoint '10.0.0.3'"):
-        PlaceRoles(1, 0, server_endpoints=("10.0.0.3",)).decide(cluster)
+        place(cluster, 1, 0, server_endpoints=("10.0.0.3",))
 
 
 def test_worker_endpoints_keep_servers_off_their_hosts() -> None:
     cluster = cluster_of(ALIKE, "c1 c2 g1")
-    decision = PlaceRoles(1, 2, worker_endpoints=("c1:1", "c2:1")).decide(cluster)
+    decision = place(cluster, 1, 2, worker_endpoints=("c1:1", "c2:1"))
     assert decision.roles.servers == (2,)
     with pytest.raises(LaunchError, match=r"cannot place worker rank 2 on 'g1': worker endpoints allow \['c1'\]"):
-        PlaceRoles(1, 2, server_endpoints=("c2",), worker_endpoints=("c1",)).decide(cluster)
+        place(cluster, 1, 2, server_endpoints=("c2",), worker_endpoints=("c1",))
 
 
 # servers, workers, server endpoints, message, in a job of 8 ranks on a and b
@@ -108,7 +103,7 @@ REFUSED = [
 def test_refusal_table(server_num: int, worker_num: int, endpoints: tuple[str, ...], message: str) -> None:
     cluster = cluster_of({"a": (0, 8), "b": (0, 8)}, "a a a a b b b b")
     with pytest.raises(LaunchError, match=message):
-        PlaceRoles(server_num, worker_num, server_endpoints=endpoints).decide(cluster)
+        place(cluster, server_num, worker_num, server_endpoints=endpoints)
 
 
 @pytest.mark.parametrize(
@@ -154,5 +149,6 @@ def test_servers_with_replicas(
     holders: tuple[str, ...],
     servers: tuple[int, ...],
 ) -> None:
-    decision = PlaceRoles(server_num, 0, replicas=1).decide(cluster_of(hosts, rank_hosts), holders=holders)
+    config = RunConfig(server_num=server_num, checkpoint=CheckpointConfig(replicas=1))
+    decision = choose_roles(cluster_of(hosts, rank_hosts), config, holders=holders)
     assert decision.roles.servers == servers
