@@ -14,7 +14,7 @@ import numpy as np
 from hpcps.coordinator.speeds import Report
 from hpcps.core.config import CapacityConfig
 from hpcps.core.events import CostsEvent
-from hpcps.errors import DataError, version_error
+from hpcps.errors import DataError
 from hpcps.policy.capacity import Floats, History
 from hpcps.policy.learn_cost import learn_weights
 from hpcps.protocol.batch_messages import LoaderOpen, StepReport
@@ -109,21 +109,11 @@ class Costs:
         )
 
     def record(self, request: StepReport) -> Sequence[float]:
-        """Return the work and the seconds of a worker's finished steps in turn, under the current weights.
-
-        Raises:
-            ProtocolError: the request does not have one sum per feature and step.
-        """
+        """Return the work and the seconds of a worker's finished steps in turn, under the current weights."""
         if self._steps is None or not request.features:
             return request.timed
         timed = np.reshape(request.timed, (-1, 2)).astype(np.float64)
-        if len(request.features) != len(self._weights) * len(timed):
-            raise version_error(
-                f"cannot learn costs from rank {request.rank}: got {len(request.features)} feature sums for"
-                f" {len(timed)} steps, need {len(self._weights)} per step",
-                rank=request.rank,
-            )
-        features = np.reshape(request.features, (len(timed), -1))
+        features = np.reshape(request.features, (len(timed), len(self._weights)))
         own = (features[:, 0] > 0) & (timed[:, 1] > 0)  # the others are steps on another dataset
         self._steps.add(self._index[request.rank], np.column_stack([timed[:, 1], features])[own].ravel().tolist())
         timed[own, 0] = np.maximum(features[own] @ self._weights, _MIN_WORK)

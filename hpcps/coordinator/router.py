@@ -17,7 +17,6 @@ from hpcps.coordinator.speeds import Report
 from hpcps.core.config import RunConfig
 from hpcps.core.events import MovedEvent, RouteEvent
 from hpcps.core.layout import Route
-from hpcps.errors import version_error
 from hpcps.policy.rebalance import Rebalance, ServerSpeed, ShardLoad, ShardMove
 from hpcps.protocol.control import DrainTo, Move, Moved, RouteChange, ServerFacts, ServerLoad
 
@@ -39,7 +38,7 @@ class Router:
     Args:
         config: the run's settings.
         route: the initial route.
-        facts: each server's throughput and memory, by index.
+        facts: each server's throughput and memory, in any order.
         report: receives an event for every decision (``route``) and every completed migration (``moved``).
     """
 
@@ -52,7 +51,7 @@ class Router:
                 memory_bytes=each.memory_bytes or math.inf,
                 allowed=not config.routing.servers or each.server in config.routing.servers,
             )
-            for each in facts
+            for each in sorted(facts, key=lambda each: each.server)
         ]
         shards = [
             ShardLoad(
@@ -101,19 +100,9 @@ class Router:
         """Record that a shard has arrived at its new server.
 
         Returns: the route change for all workers, and further migrations.
-
-        Raises:
-            ProtocolError: no such migration is in flight.
         """
-        pending, epoch = self._in_flight.get(message.key, (None, 0))
-        if pending is None or (epoch, pending.target) != (message.epoch, message.server):
-            raise version_error(
-                f"cannot accept that shard {message.key} moved to server {message.server} in epoch {message.epoch}:"
-                f" in flight are {sorted(self._in_flight)}",
-                key=message.key,
-                op="move",
-            )
-        del self._in_flight[message.key]
+        pending, epoch = self._in_flight.pop(message.key)
+        assert (epoch, pending.target) == (message.epoch, message.server)
         self._policy.arrive(pending)
         self.route = self.route.with_shard_on(pending.key, server=pending.target, epoch=epoch)
         for server in (pending.source, pending.target):

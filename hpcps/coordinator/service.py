@@ -222,7 +222,9 @@ class CoordinatorService:
             moves = router.on_load(message)
         else:
             moves = router.on_drain(message)
-        for server, move in moves if not self._done else ():
+        if self._done:  # the servers exit soon
+            return
+        for server, move in moves:
             self._num_migrations += 1
             if server == 0:
                 self._own_messages.append(move)

@@ -28,7 +28,6 @@ from hpcps.coordinator.regrouping import Regrouping
 from hpcps.coordinator.speeds import Report
 from hpcps.core.config import MAX_PLAN_BATCHES, RunConfig
 from hpcps.core.layout import Grouping
-from hpcps.errors import version_error
 from hpcps.policy.cost_model import ClusterFacts
 from hpcps.protocol.batch_messages import (
     PROMPT_BATCHES,
@@ -140,11 +139,7 @@ class Coordinator:
             DataError: the script reads two loaders at once while the groups are not yet formed.
         """
         rank = report.rank
-        loader = self._loaders.get(report.loader)
-        if loader is None:
-            raise version_error(
-                f"cannot give rank {rank} a batch of loader {report.loader}: it never opened that one", rank=rank
-            )
+        loader = self._loaders[report.loader]
         self._record(report, loader)
         pass_ = loader.enter(rank, report.epoch, num_workers=len(self._workers), offset=self.num_batches)
         if pass_ is None:

@@ -11,7 +11,7 @@ from ranks import as_read
 
 from hpcps.coordinator.consistency import ControlFlow
 from hpcps.core.config import CapacityConfig, PartitionConfig, RunConfig
-from hpcps.errors import DataError, ProtocolError
+from hpcps.errors import DataError
 from hpcps.protocol.batch_messages import (
     BarrierEnter,
     BarrierLeave,
@@ -177,11 +177,6 @@ def test_a_late_report_of_an_epoch_that_all_have_ended_is_only_counted() -> None
             assert ask(made, rank, 1, epoch=epoch).end
     assert list(made._loaders[0].passes) == [1]
     assert made.on_report(request(1, 1, done=1, leaves=True)) == []
-
-
-def test_an_unopened_loader_is_refused() -> None:
-    with pytest.raises(ProtocolError, match="cannot give rank 1 a batch of loader 3: it never opened that one"):
-        ask(coordinator((1, 2)), 1, 0, loader=3)
 
 
 def test_every_worker_has_a_part_in_every_batch_in_any_request_order() -> None:

@@ -9,7 +9,7 @@ from ranks import as_read
 
 from hpcps.coordinator.costs import Costs
 from hpcps.core.config import CapacityConfig, PartitionConfig, RunConfig
-from hpcps.errors import DataError, ProtocolError
+from hpcps.errors import DataError
 from hpcps.policy.assign import assign_samples
 from hpcps.protocol.batch_messages import BatchAssignment, LoaderOpen, StepReport
 
@@ -198,13 +198,6 @@ def test_steps_before_a_worker_opened_its_loader_and_on_other_data_count_as_repo
     steps = made.record(request(1, timed=(4.0, 0.5, 3.0, 0.2, 0.0, 0.1), features=(0, 0, 0, 2, 5, 9, 0, 0, 0)))
     assert steps[::2] == [4.0, 2.0, 0.0], "the second by its features: two samples"
     assert made.steps()[2] == [1]
-
-
-def test_sums_that_do_not_fit_the_steps_are_refused() -> None:
-    made = costs_of(7)
-    made.on_loader(opened(7, costs="abc", num_features=3), "abc")
-    with pytest.raises(ProtocolError, match="from rank 7: got 4 feature sums for 1 steps, need 3 per step"):
-        made.record(request(7, timed=(1.0, 1.0), features=(1.0, 2.0, 3.0, 4.0)))
 
 
 def feed(made: Costs, lengths: np.ndarray, *, power: int, speeds: tuple[float, ...], num_steps: int) -> list[int]:

@@ -12,7 +12,6 @@ from ranks import as_read
 from hpcps.coordinator.router import Router
 from hpcps.core.config import RoutingConfig, RunConfig
 from hpcps.core.layout import Route, TensorSpec
-from hpcps.errors import ProtocolError
 from hpcps.policy.routing import HELD_COPIES, PlaceShards
 from hpcps.protocol.control import DrainTo, Move, Moved, RouteChange, ServerFacts, ServerLoad
 
@@ -277,16 +276,3 @@ def test_memory_follows_the_latest_report() -> None:
     assert cluster.finish_all(messages) == 1
     cluster.load(0, 1, memory_bytes=77)
     assert cluster.router._policy.servers[0].memory_bytes == 77
-
-
-def test_a_migration_that_is_not_in_flight_is_refused() -> None:
-    cluster = Cluster(make_route(2, 8))
-    move = Move(key=1, epoch=1, target=0)
-    with pytest.raises(ProtocolError, match=r"shard 1 moved to server 0 in epoch 1: in flight are \[\]") as caught:
-        cluster.finish(move)
-    assert caught.value.key == 1
-    cluster.report_loads(1, 4)
-    messages = cluster.report_loads(1, 4)
-    for wrong in (msgspec.structs.replace(messages[0][1], epoch=9), msgspec.structs.replace(messages[0][1], target=1)):
-        with pytest.raises(ProtocolError, match=r"in flight are \[1, 3\]"):
-            cluster.finish(wrong)
