@@ -11,7 +11,6 @@ import shlex
 import sys
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -35,46 +34,10 @@ _FORCED_FLAGS = (
 )  # fmt: skip
 _BASELINE_FLAGS = (
     "--heterogeneous=off", "--sync-mode=sync", "--overlap=0", "--optimizer-on=auto", "--compression=*=none",
-    "--comm-mode=auto",
+    "--comm-mode=auto", "--local-steps=off",
 )  # fmt: skip
 _NOTICE = "each run stops the script early; the script writes its files as usual, and must not resume from them"
 _LOSS_NOTICE = "ignore the losses and metrics that the script prints; the runs undo different numbers of updates"
-
-
-class _RunFailed(Exception):
-    """A run has ended with this exit code."""
-
-    def __init__(self, code: int) -> None:
-        self.code = code
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class _Script:
-    """What all runs share."""
-
-    flags: Sequence[str]
-    program: Sequence[str]
-    directory: Path
-    environ: Mapping[str, str]
-
-    def run(self, label: str, folder: str, own_flags: Sequence[str]) -> RunEvents:
-        from hpcps.telemetry.reader import read_run
-
-        print(f"hpcps compare: running {label}", file=sys.stderr, flush=True)
-        began_s = time.time()
-        out = self.directory / folder
-        for stale in out.glob(GRADIENT_SAMPLES.format("*")):
-            stale.unlink()
-        if code := launch.main([*self.flags, *own_flags, f"--log-dir={out}", "--", *self.program], self.environ):
-            print(f"hpcps compare: the run with {label} failed", file=sys.stderr)
-            raise _RunFailed(code)
-        events = read_run(out) if any(out.glob("events-r*.jsonl")) else None
-        if events is None or events.last_s < began_s:
-            raise DataError(
-                f"cannot compare: the run left no events in {out}; the script must join the job (see --ddp), and all"
-                " hosts must share --out"
-            )
-        return events
 
 
 def make_parser() -> argparse.ArgumentParser:
@@ -132,20 +95,36 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
     baseline = [*_BASELINE_FLAGS, f"--set=comm.reduce={'torch' if is_ddp else 'mpi'}"]
     read_request(launch.make_parser(), flags, environ)  # refuse wrong flags before the baseline runs
     print(f"hpcps compare: {_NOTICE}\nhpcps compare: {_LOSS_NOTICE}", file=sys.stderr)
-    script = _Script(flags=flags, program=request.program, directory=directory, environ=environ)
-    try:
-        _compare(script, baseline, name=name)
-    except _RunFailed as failure:
-        return failure.code
+    runs = []
+    for label, out, own_flags in ((name, directory / "baseline", baseline), ("hpcps", directory / "hpcps", [])):
+        print(f"hpcps compare: running {label}", file=sys.stderr, flush=True)
+        began_s = time.time()
+        for stale in out.glob(GRADIENT_SAMPLES.format("*")):
+            stale.unlink()
+        if code := launch.main([*flags, *own_flags, f"--log-dir={out}", "--", *request.program], environ):
+            print(f"hpcps compare: the run with {label} failed", file=sys.stderr)
+            return code
+        runs.append(_events(out, began_s=began_s))
+    _compare(runs[0], runs[1], name=name)
     return 0
 
 
-def _compare(script: _Script, baseline_flags: Sequence[str], *, name: str) -> None:
+def _events(out: Path, *, began_s: float) -> RunEvents:
+    from hpcps.telemetry.reader import read_run
+
+    events = read_run(out) if any(out.glob("events-r*.jsonl")) else None
+    if events is None or events.last_s < began_s:
+        raise DataError(
+            f"cannot compare: the run left no events in {out}; the script must join the job (see --ddp), and all hosts"
+            " must share --out"
+        )
+    return events
+
+
+def _compare(baseline: RunEvents, ours: RunEvents, *, name: str) -> None:
     from hpcps.telemetry.checks import compare_throughput
     from hpcps.telemetry.gradient_check import check_gradients, check_replicas, doubt
 
-    baseline = script.run(name, "baseline", baseline_flags)
-    ours = script.run("hpcps", "hpcps", ())
     throughput = compare_throughput(baseline, ours, name=name)
     expected = _recordings(baseline)
     found = _recordings(ours)

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from hpcps.cli import launch
 from hpcps.cli.main import main
+from hpcps.cli.options import read_request
 from hpcps.core.settings import nested_layer, resolve
 from hpcps.errors import ConfigError
 
@@ -45,3 +47,24 @@ def test_a_codec_without_a_pattern_is_for_all_parameters():
 def test_a_suggested_command_is_quoted(capsys):
     assert main(["my train.py"]) == 2
     assert "write hpcps run 'my train.py' to" in capsys.readouterr().err
+
+
+HYBRID = ["--sync-mode=hybrid", "--local-steps=8"]
+
+
+def test_a_probe_takes_the_flags_of_a_job_with_local_steps(capsys):
+    assert main(["probe", *HYBRID, "--show-config"]) == 0
+    assert 'local_steps = "off"' in capsys.readouterr().out
+
+
+def test_the_baseline_of_a_comparison_takes_them_too(tmp_path, monkeypatch):
+    periods = []
+
+    def fail(flags, environ):
+        periods.append(read_request(launch.make_parser(), flags, environ).resolved.config.local_steps)
+        return 3
+
+    monkeypatch.setattr(launch, "main", fail)
+    (script := tmp_path / "train.py").write_text("import hpcps")
+    assert main(["compare", *HYBRID, "--worker-num=2", f"--out={tmp_path}", str(script)]) == 3
+    assert periods == ["off"]
