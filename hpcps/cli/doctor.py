@@ -137,7 +137,6 @@ def _examine(environ: Mapping[str, str], *, launcher: str) -> RankHealth:
     from hpcps.core.host_memory import free_memory
     from hpcps.launch import probes
     from hpcps.launch.health import RankHealth
-    from hpcps.launch.probes import missing_targets
 
     errors: list[tuple[str, str]] = []
 
@@ -157,7 +156,8 @@ def _examine(environ: Mapping[str, str], *, launcher: str) -> RankHealth:
     gpus, gpu_kinds = query("GPUs", "torch", "torch.device.info", "gpus", ((), ())) if torch else ((), ())
     missing = query("GPUs", "torch", "torch.device.info", "missing_kernels", []) if gpus else []
     errors += [("GPUs", sentence) for sentence in missing]
-    errors += [("software", sentence) for sentence in (missing_targets() if torch else ())]
+    if torch:
+        errors += [("software", sentence) for sentence in probes.missing_targets()]
     versions = {
         "Python": ".".join(map(str, sys.version_info[:2])),
         "hpcps": hpcps.__version__,
@@ -221,10 +221,11 @@ def _collect_together(
     survey = survey_hosts(world)
     with contextlib.ExitStack() as files:
         markers = {}
-        for flag, path in folders.items() if world.rank == 0 else ():
-            with contextlib.suppress(OSError):  # try_folders reports it below
-                name = files.enter_context(tempfile.NamedTemporaryFile(dir=nearest_existing(path), prefix=PREFIX)).name
-                markers[flag] = name
+        if world.rank == 0:
+            for flag, path in folders.items():
+                with contextlib.suppress(OSError):  # try_folders reports it below
+                    marker = files.enter_context(tempfile.NamedTemporaryFile(dir=nearest_existing(path), prefix=PREFIX))
+                    markers[flag] = marker.name
         markers = json.loads(gather_texts(world.control, json.dumps(markers))[0])
         found = dataclasses.replace(
             own,
@@ -269,8 +270,9 @@ def try_paths(world: World, config: RunConfig) -> list[PathEvent]:
     channel = open_channel(world, roles.workers, config.comm)
     if world.rank in roles.workers:
         client = WorkerClient(channel, config, roles=roles, events=EventLog(None, rank=world.rank))
-        for place in ("workers", "servers") if len(roles.workers) > 1 else ():
-            choose_reduction(client, ExchangeUse(optimizer_on=place), is_lossy=config.compression.may_be_lossy())
+        if len(roles.workers) > 1:
+            for place in ("workers", "servers"):
+                choose_reduction(client, ExchangeUse(optimizer_on=place), is_lossy=config.compression.may_be_lossy())
         choose_push_path(client)
         client.leave()
     num_working = len(roles.workers) if world.rank in roles.servers else 0

@@ -25,7 +25,7 @@ from hpcps.launch.arguments import protect
 from hpcps.launch.environment import output_of
 from hpcps.launch.host_identity import HOSTNAMES_VARIABLE, Identity
 from hpcps.launch.layout import Layout
-from hpcps.launch.mpirun import Command, HostSlots
+from hpcps.launch.mpirun import Command
 from hpcps.launch.slurm import Node, components, inherited_requests, job_hosts
 
 __all__ = [
@@ -62,7 +62,8 @@ def job_command(request: Request, environ: Mapping[str, str], *, name: str = "ru
     variables = {**relayed, **request.variables}
     parts = components(environ)
     num_ranks = num_ranks_of(request, environ)
-    hosts = _hosts(request, num_ranks)
+    counts = _layout(request, num_ranks).ranks_by_host  # empty if the launcher chooses the hosts
+    hosts = [dataclasses.replace(_node(request, name), num_tasks=count) for name, count in counts.items()]
     launcher = mpirun.find_launcher(environ, kind=request.launcher)
     words, reasons = protect([*request.flags, *program_words(request.program)], launcher_kind=launcher.kind)
     takes_nodes = bool(hosts and request.may_overcommit) and launcher.kind == "srun"
@@ -82,8 +83,9 @@ def job_command(request: Request, environ: Mapping[str, str], *, name: str = "ru
         may_span_hosts=not parts and any(each in environ for each in ALLOCATIONS),
         follows_loss=request.follows_loss,
     )
-    for reason in (*command.reasons, *reasons) if explains else ():
-        print(f"hpcps launch: {reason}", file=sys.stderr)
+    if explains:
+        for reason in (*command.reasons, *reasons):
+            print(f"hpcps launch: {reason}", file=sys.stderr)
     return dataclasses.replace(command, env={**command.env, **variables}, hidden=hidden)
 
 
@@ -102,7 +104,7 @@ def host_command(request: Request, environ: Mapping[str, str], host: str, argv: 
         argv=argv,
         as_root=os.geteuid() == 0,
         num_cores=1,
-        hosts=[HostSlots(name=host, slots=1)],
+        hosts=[Node(name=host)],
         forward=_forwarded(environ),
     )
 
@@ -138,15 +140,6 @@ def _layout(request: Request, num_ranks: int, tasks: Sequence[str] = ()) -> Layo
     names = [request.launch_names.get(host, host) for host in map(host_of, _endpoints(config, num_ranks))]
     names = names or list(itertools.islice(itertools.cycle(tasks), num_ranks))
     return Layout(workers=tuple(names[config.server_num :]), servers=tuple(names[: config.server_num]))
-
-
-def _hosts(request: Request, num_ranks: int) -> list[HostSlots]:
-    """The hosts of the ranks, unless the launcher chooses them."""
-    hosts = []
-    for name, slots in _layout(request, num_ranks).ranks_by_host.items():
-        node = _node(request, name)
-        hosts.append(HostSlots(name=name, slots=slots, component=node.component, num_gpus=node.num_gpus))
-    return hosts
 
 
 def _node(request: Request, host: str) -> Node:

@@ -35,6 +35,7 @@ __all__ = [
     "add_launcher_flags",
     "add_output_directory",
     "add_run_directory",
+    "read_count",
     "read_request",
     "requeue_defaults",
     "split_arguments",
@@ -304,9 +305,9 @@ def read_request(parser: argparse.ArgumentParser, arguments: Sequence[str], envi
         flags=tuple(passed),
         program=tuple(program),
         show_config=parsed.show_config,
-        num_ranks=_count("launch {} ranks", getattr(parsed, "num_ranks", None), least=1),
+        num_ranks=read_count("launch {} ranks", getattr(parsed, "num_ranks", None), least=1),
         dry_run=getattr(parsed, "dry_run", False),
-        restarts=_count("restart a job {} times", getattr(parsed, "restarts", None), least=0),
+        restarts=read_count("restart a job {} times", getattr(parsed, "restarts", None), least=0),
         launcher=getattr(parsed, "launcher", None) or "",
         requeue=getattr(parsed, "requeue", False),
     )
@@ -322,7 +323,7 @@ def _with_profile(flag: str) -> str:
     return f"{name}={read_profile(Path(value)).prior}"
 
 
-def _count(what: str, text: str | None, *, least: int) -> int:
+def read_count(what: str, text: str | None, *, least: int) -> int:
     """The value of a flag that is a whole number, or 0 if the flag is absent."""
     if text is None:
         return 0

@@ -8,7 +8,7 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from hpcps.cli.options import split_arguments
+from hpcps.cli.options import read_count, split_arguments
 from hpcps.errors import ConfigError
 
 __all__ = ["TorchrunFlags", "add_torchrun_flags", "take_torchrun_flags"]
@@ -143,16 +143,12 @@ def _read(given: Mapping[str, str], *, is_used: bool) -> TorchrunFlags:
             " example --nproc-per-node=4"
         )
     restarts = given.get("--max-restarts")
-    if restarts is not None and not re.fullmatch("[0-9]+", restarts):
-        raise ConfigError(
-            f"cannot restart a job {restarts!r} times: need an integer of at least 0; write for example 3"
-        )
     ignored = {reason: [flag for flag in flags if flag in given] for reason, flags in _IGNORED.items()}
     return TorchrunFlags(
         is_used=is_used,
         per_host=per_host or "",
         num_hosts=_num_hosts(given.get("--nnodes"), is_standalone="--standalone" in given),
-        max_restarts=None if restarts is None else int(restarts),
+        max_restarts=None if restarts is None else read_count("restart a job {} times", restarts, least=0),
         variables={name: given[flag] for flag, name in _VARIABLES.items() if flag in given},
         notes=tuple(f"ignoring {', '.join(flags)}: {reason}" for reason, flags in ignored.items() if flags),
     )

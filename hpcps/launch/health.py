@@ -318,7 +318,9 @@ def _interfaces(hosts: _Hosts) -> Iterator[Finding]:
         name = max(spare, key=lambda each: spare[each], default="")
         if rank.interface and name and spare[name] >= _FASTER * used:
             faster[host] = name
-    for host, name in faster.items() if len(faster) > 1 else ():
+    if len(faster) < 2:
+        return
+    for host, name in faster.items():
         rank = hosts[host][0]
         variable = "OMPI_MCA_btl_tcp_if_include" if "Open MPI" in rank.versions.get("MPI", "") else "FI_TCP_IFACE"
         yield Finding(

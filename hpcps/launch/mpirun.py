@@ -18,9 +18,9 @@ from pathlib import Path
 from hpcps.core.units import counted
 from hpcps.errors import LaunchError
 from hpcps.launch.environment import in_slurm_step, is_cray_mpich, is_installed, mpi_family, output_of
-from hpcps.launch.slurm import Component, components, gpu_flag
+from hpcps.launch.slurm import Component, Node, components, gpu_flag
 
-__all__ = ["Command", "HostSlots", "Launcher", "build_command", "find_launcher"]
+__all__ = ["Command", "Launcher", "build_command", "find_launcher"]
 
 
 _SRUN_WAIT_S = 300
@@ -47,16 +47,6 @@ class Launcher:
     version: str
     mpi_type: str = ""
     in_step: bool = False
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class HostSlots:
-    """A host and how many ranks it gets; in a Slurm job also its component, and the job's GPUs on it."""
-
-    name: str
-    slots: int
-    component: int = 0
-    num_gpus: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -193,7 +183,7 @@ def build_command(
     argv: Sequence[str],
     as_root: bool,
     num_cores: int,
-    hosts: Sequence[HostSlots] = (),
+    hosts: Sequence[Node] = (),
     forward: Sequence[str] = (),
     parts: Sequence[Component] = (),
     saves: bool = False,
@@ -209,7 +199,7 @@ def build_command(
         argv: the program of each rank, with its arguments.
         as_root: the user is root, for which Open MPI needs a flag.
         num_cores: cores of this host.
-        hosts: the placement of the ranks, in rank order; empty: the launcher chooses.
+        hosts: the hosts in rank order, each with its ranks as ``num_tasks``; empty: the launcher chooses.
         forward: environment variables that ranks on other hosts need.
         parts: the components of the enclosing Slurm job.
         saves: the job writes checkpoints, and its exit code says whether to requeue it.
@@ -259,22 +249,22 @@ _Flags = list[tuple[tuple[str, ...], str]]
 """The words of each flag and the reason for it; obvious flags have no reason."""
 
 
-def _open_mpi_flags(num_ranks: int, hosts: Sequence[HostSlots], forward: Sequence[str], *, as_root: bool) -> _Flags:
+def _open_mpi_flags(num_ranks: int, hosts: Sequence[Node], forward: Sequence[str], *, as_root: bool) -> _Flags:
     flags: _Flags = [(("--bind-to", "none"), "threads of a rank may use all cores")]
     if as_root:
         flags.insert(0, (("--allow-run-as-root",), "the user is root"))
     if hosts:
-        flags.append((("--host", ",".join(f"{h.name}:{h.slots}" for h in hosts)), "the endpoints"))
+        flags.append((("--host", ",".join(f"{h.name}:{h.num_tasks}" for h in hosts)), "the endpoints"))
     if forward:
         flags.append((tuple(word for name in forward for word in ("-x", name)), "the other hosts need these"))
     return [*flags, (("-n", str(num_ranks)), "")]
 
 
-def _mpich_flags(num_ranks: int, hosts: Sequence[HostSlots]) -> _Flags:
+def _mpich_flags(num_ranks: int, hosts: Sequence[Node]) -> _Flags:
     """MPICH needs no flag for root or oversubscription, does not bind ranks, and forwards all variables."""
     flags: _Flags = []
     if hosts:
-        flags.append((("-hosts", ",".join(f"{h.name}:{h.slots}" for h in hosts)), "the endpoints"))
+        flags.append((("-hosts", ",".join(f"{h.name}:{h.num_tasks}" for h in hosts)), "the endpoints"))
     return [*flags, (("-n", str(num_ranks)), "")]
 
 
@@ -297,17 +287,17 @@ def _step_flags(launcher: Launcher) -> _Flags:
     return flags
 
 
-def _task_flags(num_ranks: int, hosts: Sequence[HostSlots], cpus_per_task: int) -> _Flags:
+def _task_flags(num_ranks: int, hosts: Sequence[Node], cpus_per_task: int) -> _Flags:
     flags: _Flags = [((f"--ntasks={num_ranks}",), "")]
     if cpus_per_task:
         flags.append(((f"--cpus-per-task={cpus_per_task}",), "srun does not inherit it from the job"))
     if hosts:
-        nodes = ",".join(h.name for h in hosts for _ in range(h.slots))
+        nodes = ",".join(h.name for h in hosts for _ in range(h.num_tasks))
         flags.append((("--distribution=arbitrary", f"--nodelist={nodes}"), "the ranks' hosts"))
     return flags
 
 
-def _node_flags(hosts: Sequence[HostSlots], cpus_per_task: int, *, follows_loss: bool) -> _Flags:
+def _node_flags(hosts: Sequence[Node], cpus_per_task: int, *, follows_loss: bool) -> _Flags:
     """The flags of a step whose ranks share all that the job has on their nodes."""
     gpus = [host.num_gpus for host in hosts]
     flags: _Flags = [(("--overcommit",), _SHARED_TASKS)]
@@ -327,7 +317,7 @@ def _for_components(
     argv: Sequence[str],
     parts: Sequence[Component],
     *,
-    hosts: Sequence[HostSlots],
+    hosts: Sequence[Node],
     saves: bool,
     follows_loss: bool,
 ) -> Command:
@@ -344,7 +334,7 @@ def _for_components(
         own = [host for host in hosts if host.component == index]
         if hosts and not own:
             continue
-        count = sum(host.slots for host in own) or part.num_tasks
+        count = sum(host.num_tasks for host in own) or part.num_tasks
         flags = [*_step_flags(launcher), *_task_flags(count, own, part.cpus_per_task)]
         flags += _node_flags(own, part.cpus_per_task, follows_loss=follows_loss) if own else []
         words += [f"--het-group={index}", *(word for flag, _ in flags for word in flag), *argv, ":"]

@@ -9,8 +9,8 @@ import pytest
 
 from hpcps.core.endpoints import host_of
 from hpcps.errors import ConfigError, LaunchError
-from hpcps.launch.mpirun import HostSlots, Launcher, build_command, find_launcher
-from hpcps.launch.slurm import Component
+from hpcps.launch.mpirun import Launcher, build_command, find_launcher
+from hpcps.launch.slurm import Component, Node
 
 OPEN5 = "mpirun (Open MPI) 5.0.11\n\nReport bugs to https://www.open-mpi.org/community/help/\n"
 OPEN4 = "mpirun (Open MPI) 4.1.4\n\nReport bugs to http://www.open-mpi.org/community/help/\n"
@@ -141,7 +141,7 @@ PMIX = Launcher(kind="srun", path="srun", version="", mpi_type="pmix")
 IN_STEP = Launcher(kind="srun", path="srun", version="", mpi_type="pmix", in_step=True)
 PMI2 = Launcher(kind="srun", path="srun", version="", mpi_type="pmi2")
 BY_USER = Launcher(kind="srun", path="srun", version="")
-HOSTS = (HostSlots(name="s1", slots=1), HostSlots(name="w1", slots=2))
+HOSTS = (Node(name="s1", num_tasks=1), Node(name="w1", num_tasks=2))
 
 SRUN4 = "srun --mpi=pmix --kill-on-bad-exit=1 --cpu-bind=none"
 
@@ -178,7 +178,7 @@ def test_exact_command_lines(
     num_ranks: int,
     as_root: bool,
     num_cores: int,
-    hosts: tuple[HostSlots, ...],
+    hosts: tuple[Node, ...],
     cpus: int,
     expected: str,
 ) -> None:
@@ -270,7 +270,7 @@ def test_only_a_launcher_without_other_hosts_is_local() -> None:
     def is_local(**facts: object) -> bool:
         return build_command(O5, num_ranks=3, argv=["x"], as_root=False, num_cores=4, **facts).is_local
 
-    assert is_local() and is_local(hosts=[HostSlots(name="localhost", slots=3)])
+    assert is_local() and is_local(hosts=[Node(name="localhost", num_tasks=3)])
     assert not is_local(hosts=HOSTS)
     assert not is_local(may_span_hosts=True)
     assert not is_local(parts=[Component(num_tasks=3)])
