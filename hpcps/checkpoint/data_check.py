@@ -170,7 +170,9 @@ class DataCheck:
             DataError: the data is new.
         """
         self._skipped = set(self._fixed)
-        for index in self._expected() if are_last else ():
+        if not are_last:
+            return
+        for index in self._expected():
             if self._records[index]["num_samples"] != STREAM_SAMPLES and self._compare(index) is Verdict.NEW:
                 self._refuse(f"loader {index} has other data, which would be skipped")
 

@@ -15,7 +15,6 @@ files are deleted one by one by the names that hpcps gives them, and a directory
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import itertools
 import json
 import logging
@@ -25,7 +24,6 @@ import stat
 import time
 import uuid
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from hashlib import blake2s
 from pathlib import Path
 from typing import Any
@@ -78,19 +76,13 @@ class _Version(msgspec.Struct):
 
 
 class _Envelope(msgspec.Struct):
-    """The index file; ``text`` is an `_Index` as JSON."""
+    """The index file; ``text`` is a `Checkpoint` as JSON."""
 
     checksum: int
     text: str
 
 
-class _Index(msgspec.Struct):
-    files: list[dict[str, Any]]
-    about: dict[str, Any]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Checkpoint:
+class Checkpoint(msgspec.Struct, frozen=True):
     """A complete checkpoint.
 
     Args:
@@ -99,7 +91,7 @@ class Checkpoint:
     """
 
     files: tuple[FileInfo, ...]
-    metadata: dict[str, Any]
+    metadata: dict[str, Any] = msgspec.field(name="about")
 
 
 class CheckpointDirectory:
@@ -317,7 +309,7 @@ def mark_damaged(path: Path) -> None:
 
 def encode_index(files: Sequence[FileInfo], about: dict[str, Any]) -> str:
     """The content of a checkpoint's index file, including a checksum of its own."""
-    text = json.dumps({"files": [dataclasses.asdict(facts) for facts in files], "about": about})
+    text = json.dumps({"files": msgspec.to_builtins(list(files)), "about": about})
     return json.dumps({"format": _FORMAT, "checksum": _checksum(text), "text": text})
 
 
@@ -347,8 +339,7 @@ def read_checkpoint(path: Path) -> Checkpoint:
         envelope = msgspec.json.decode(data, type=_Envelope)
         if _checksum(envelope.text) != envelope.checksum:
             raise StorageError(f"cannot use {path}: the checksum of its index does not match")
-        index = msgspec.json.decode(envelope.text, type=_Index)
-        return Checkpoint(files=tuple(FileInfo(**facts) for facts in index.files), metadata=index.about)
+        return msgspec.json.decode(envelope.text, type=Checkpoint)
     except OSError as error:
         raise StorageError(f"cannot read {path / _INDEX}: {error.strerror or error}") from error
     except (msgspec.DecodeError, ValueError, TypeError, RecursionError) as error:

@@ -168,11 +168,12 @@ class ReplicaStore:
 
     def replicate(self, place: str, facts: FileInfo) -> None:
         """Send this server's written file to the replica holders, unless it belongs to a checkpoint on disk."""
-        for server in self._holders if not Path(place).is_absolute() else ():
-            head = pack_file(FileTransfer(server=self._server, place=place, facts=facts))
-            self._channel.bulk(
-                self._channel.servers[server], head, np.memmap(self.folder(place) / facts.name, np.uint8, "r")
-            )
+        if Path(place).is_absolute():
+            return
+        head = pack_file(FileTransfer(server=self._server, place=place, facts=facts))
+        path = self.folder(place) / facts.name
+        for server in self._holders:
+            self._channel.bulk(self._channel.servers[server], head, np.memmap(path, np.uint8, "r"))
 
     def receive(self, head: bytes, bulk: BulkMessage) -> None:
         """Store a replica of another server's file."""

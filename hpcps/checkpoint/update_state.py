@@ -102,8 +102,9 @@ def restore_update(steps: Steps, saved: Mapping[str, Any]) -> None:
     update.refresh()
     for state in update.states:
         state.attach()
-    for index, model in enumerate(steps.models if "optimizers" in saved else ()):
-        if model.has_custom_optimizer:  # the workers ran it, and saved only its per-element state by shard
+    for index, model in enumerate(steps.models):
+        # The workers ran it, and saved only its per-element state by shard.
+        if "optimizers" in saved and model.has_custom_optimizer:
             rest = saved["optimizers"][index]["state"] if steps.worker.worker_index == 0 else {}
             held = update.state_of(model) if rest else {}
             update.prepare_load(model, {number: {**held.get(number, {}), **each} for number, each in rest.items()})()
