@@ -20,7 +20,7 @@ from hpcps.checkpoint.replicas import ReplicaStore, find_holders
 from hpcps.checkpoint.resume import JobDescription, Resumer
 from hpcps.checkpoint.save import Saver
 from hpcps.checkpoint.signals import interrupts
-from hpcps.checkpoint.warm_start import answer_start
+from hpcps.checkpoint.start_source import answer_start
 from hpcps.checkpoint.writer import CheckpointWriter
 from hpcps.protocol.control_wire import encode_control
 from hpcps.protocol.messages import BulkKind

@@ -121,7 +121,8 @@ def _export(options: argparse.Namespace) -> int:
     if any(out.resolve() == each.resolve() for each in options.since or ()):
         raise StorageError(f"cannot export to {out}: the increment needs that file as its base; give another name")
     from hpcps.checkpoint.directory import newest_checkpoint
-    from hpcps.checkpoint.export import insert_tables, read_states, write_increment, write_states
+    from hpcps.checkpoint.export import insert_tables, read_states, write_states
+    from hpcps.checkpoint.increments import write_increment
     from hpcps.checkpoint.reader import CheckpointReader
 
     path = newest_checkpoint(options.path)
@@ -142,8 +143,8 @@ def _export(options: argparse.Namespace) -> int:
 def _apply(options: argparse.Namespace) -> int:
     out = options.out
     _check_out(out, _SUFFIXES[:1], overwrites=options.force)
-    from hpcps.checkpoint.export import apply_increments
     from hpcps.checkpoint.export_file import write_tensors
+    from hpcps.checkpoint.increments import apply_increments
 
     with _writing(out):
         merged = apply_increments(options.files, out.parent)
