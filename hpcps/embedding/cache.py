@@ -122,13 +122,13 @@ class CachedRows(RowClient):
     ) -> Request:
         """Request the rows that are not cached."""
         cached = {}
-        uses_network = self._client.channel.slowest_link_bytes_per_s > 0
-        may_be_stale = len(self._client.grouping.groups) > 1
-        for table, wanted in ids.items() if uses_network and not exact else ():
-            # An id without a stored row has other values in training than in evaluation.
-            if table in self._frozen or (may_be_stale and table not in stored_only):
-                since = 0 if table in self._frozen else self._num_steps + early - self._client.config.staleness.bound
-                cached[table] = self._cache_of(table).find(wanted, since)
+        if self._client.channel.slowest_link_bytes_per_s > 0 and not exact:
+            may_be_stale = len(self._client.grouping.groups) > 1
+            oldest = self._num_steps + early - self._client.config.staleness.bound
+            for table, wanted in ids.items():
+                # An id without a stored row has other values in training than in evaluation.
+                if table in self._frozen or (may_be_stale and table not in stored_only):
+                    cached[table] = self._cache_of(table).find(wanted, 0 if table in self._frozen else oldest)
         self.num_hits += sum(len(rows) for _, rows in cached.values())
         missing = {table: wanted[~cached[table][0]] if table in cached else wanted for table, wanted in ids.items()}
         request = super().request(missing, early=early, exact=exact, stored_only=stored_only)

@@ -287,11 +287,12 @@ class Lookups:
         self._num_rows += unique.size
         if not unique.size:
             return np.empty((0, self._modules[table].embedding_dim), np.float32)
-        for batch in () if exact else self._announced.values():
-            if (places := batch.find(table, unique, stored_only=stored_only)) is not None:
-                rows = (batch.rows or self._wait(batch.fetch))[table]
-                return rows if isinstance(places, slice) else rows.take(places, axis=0)
-        self._num_requests += not exact
+        if not exact:
+            for batch in self._announced.values():
+                if (places := batch.find(table, unique, stored_only=stored_only)) is not None:
+                    rows = (batch.rows or self._wait(batch.fetch))[table]
+                    return rows if isinstance(places, slice) else rows.take(places, axis=0)
+            self._num_requests += 1
         zeroed = [table] if stored_only else []
         return self._wait(lambda: self._client.look_up({table: unique}, exact=exact, stored_only=zeroed))[table]
 

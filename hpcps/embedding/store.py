@@ -142,8 +142,9 @@ class TableStore:
         if initial is not None and not saved.is_seeded:  # std matters only for new ids, so the script decides
             initial = RowInit(initial.seed, spec.scale)
         previous = self._reset(table, initial)
-        for ids in self._stored_ids(previous) if spec.num_rows > saved.num_rows else ():
-            self._tables[table].restore(*self._read(table, ids[ids >= saved.num_rows], previous))
+        if spec.num_rows > saved.num_rows:
+            for ids in self._stored_ids(previous):
+                self._tables[table].restore(*self._read(table, ids[ids >= saved.num_rows], previous))
         self._fill(table, saved, with_state=saved.rule == spec.rule)
         return _describe_start(spec, saved)
 

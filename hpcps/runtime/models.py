@@ -52,8 +52,9 @@ def add_model(
         _attach(job, _build_steps(job, (model,)))
         return 0
     previous.site.detach_states()
-    for each in previous.models if job.is_first and previous.site.on_servers else ():
-        each.load_state(previous.site.update.state_of(each), exact=True)  # the new shard layout resets the servers
+    if job.is_first and previous.site.on_servers:  # the new shard layout resets the servers
+        for each in previous.models:
+            each.load_state(previous.site.update.state_of(each), exact=True)
     steps = _build_steps(job, (*previous.models, model), previous.models if previous.site.on_servers else ())
     previous.close()
     _attach(job, steps)

@@ -56,9 +56,11 @@ def archive_previous_run(folder: Path | None, *, rank: int, world_size: int) -> 
     """
     if folder is None:
         return
-    names = (re.fullmatch(r"events-r(\d+)\.jsonl", file) for file in (os.listdir(folder) if rank == 0 else ()))
-    old_ranks = {int(name[1]) for name in names if name}
-    for each in (rank, *sorted(other for other in old_ranks if other >= world_size)):
+    ranks = [rank]
+    if rank == 0:
+        names = (re.fullmatch(r"events-r(\d+)\.jsonl", file) for file in os.listdir(folder))
+        ranks += sorted({int(name[1]) for name in names if name and int(name[1]) >= world_size})
+    for each in ranks:
         numbered = (f"steps-r{each:03d}-{number:02d}.h5" for number in itertools.count())
         tables = itertools.takewhile(lambda name: os.path.lexists(folder / name), numbered)
         _set_aside(folder, [f"events-r{each:03d}.jsonl", f"rank-{each:03d}.log", *tables])
