@@ -35,20 +35,18 @@ class Folder:
         flag: the flag that names it.
         path: its path.
         fault: the error from writing a file there; empty for success.
-        lock_fault: the error from locking a file there; empty for success.
         is_shared: this host sees the files that rank 0 writes there.
     """
 
     flag: str
     path: str
     fault: str = ""
-    lock_fault: str = ""
     is_shared: bool = True
 
     @property
     def is_usable(self) -> bool:
         """Whether it passes all checks."""
-        return self.is_shared and not (self.fault or self.lock_fault)
+        return self.is_shared and not self.fault
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -340,14 +338,10 @@ def _folders(hosts: _Hosts) -> Iterator[Finding]:
                 got = f"this host does not see the files that rank 0 writes in {folder.path}"
                 need = "need a shared directory"
                 remedy = f"{flag}=DIR on a file system that all hosts share"
-            elif folder.fault:
+            else:
                 got = f"cannot write to {folder.path}: {folder.fault}"
                 need = "need a writable directory"
                 remedy = f"{flag}=DIR elsewhere, or chmod u+w {shlex.quote(folder.path)}"
-            else:
-                got = f"cannot lock files in {folder.path}: {folder.lock_fault}"
-                need = "need locks for HDF5"
-                remedy = "export HDF5_USE_FILE_LOCKING=FALSE"
             yield Finding(host=host, line=folder.flag, got=got, need=need, remedy=remedy)
 
 

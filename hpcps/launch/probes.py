@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ast
 import contextlib
-import fcntl
 import importlib
 import importlib.metadata
 import os
@@ -35,8 +34,6 @@ __all__ = [
 
 PREFIX = ".hpcps-doctor-"
 """Name prefix of the doctor's temporary files."""
-_UNLOCKED = ("FALSE", "0", "BEST_EFFORT")
-"""Values of HDF5_USE_FILE_LOCKING with which HDF5 works without locks."""
 
 
 def cpu_layout(environ: Mapping[str, str]) -> tuple[list[int], list[int], int]:
@@ -93,7 +90,7 @@ def nearest_existing(path: Path) -> Path:
 
 
 def try_folders(wanted: Mapping[str, Path], markers: Mapping[str, str]) -> list[Folder]:
-    """Write and lock a temporary file in each directory, or in its nearest existing ancestor.
+    """Write a temporary file in each directory, or in its nearest existing ancestor.
 
     Args:
         wanted: the directories, by flag.
@@ -104,26 +101,20 @@ def try_folders(wanted: Mapping[str, Path], markers: Mapping[str, str]) -> list[
         places.setdefault(nearest_existing(path), []).append(flag)
     found = []
     for place, flags in places.items():
-        fault, lock_fault = _try_file(place)
         sees = all(os.path.exists(markers[flag]) for flag in flags if flag in markers)
-        found.append(Folder(flag=", ".join(flags), path=str(place), fault=fault, lock_fault=lock_fault, is_shared=sees))
+        found.append(Folder(flag=", ".join(flags), path=str(place), fault=_try_file(place), is_shared=sees))
     return found
 
 
-def _try_file(directory: Path) -> tuple[str, str]:
-    """The errors of writing and of locking a file in the directory; empty for success."""
+def _try_file(directory: Path) -> str:
+    """The error of writing a file in the directory; empty for success."""
     try:
         with tempfile.TemporaryFile(dir=directory, prefix=PREFIX, buffering=0) as file:
             file.write(bytes(4096))
             os.fsync(file.fileno())
-            try:
-                if os.environ.get("HDF5_USE_FILE_LOCKING", "").upper() not in _UNLOCKED:
-                    fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except OSError as error:
-                return "", error.strerror or f"{error}"
     except OSError as error:
-        return error.strerror or f"{error}", ""
-    return "", ""
+        return error.strerror or f"{error}"
+    return ""
 
 
 # The doctor's check that the installed libraries have every attribute that hpcps replaces.

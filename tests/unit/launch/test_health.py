@@ -138,10 +138,6 @@ FAULTS = {
             "--log-dir=DIR on a file system",
         ),
     ),
-    "no file locks": (
-        {"gn3/0": {"folders": [dataclasses.replace(RUN, lock_fault="No locks available")]}},
-        ("gn3", "--log-dir", "cannot lock files in /shared/run", "export HDF5_USE_FILE_LOCKING=FALSE"),
-    ),
     "kernels that were not built": (
         {
             "gn3": {

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 from pathlib import Path
 
@@ -98,22 +97,11 @@ def test_folders_are_tried_where_they_would_be_made_and_nothing_is_left(tmp_path
     assert nearest_existing(wanted["--log-dir"]) == tmp_path
     (folder,) = try_folders(wanted, {"--log-dir": str(tmp_path)})
     assert (folder.flag, folder.path) == ("--log-dir, --checkpoint-dir", str(tmp_path))
-    assert (folder.fault, folder.lock_fault, folder.is_shared) == ("", "", True)
+    assert (folder.fault, folder.is_shared) == ("", True)
     assert list(tmp_path.iterdir()) == []
 
 
-def test_folder_problems_are_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_folder_problems_are_named(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     (folder,) = try_folders({"--log-dir": tmp_path / "file" / "a"}, {"--log-dir": str(tmp_path / "not there")})
     assert (folder.fault, folder.is_shared) == ("Not a directory", False)
-
-    def refuse(*_: object) -> None:
-        raise OSError(37, "No locks available")
-
-    monkeypatch.setattr(fcntl, "flock", refuse)
-    monkeypatch.delenv("HDF5_USE_FILE_LOCKING", raising=False)
-    (folder,) = try_folders({"--log-dir": tmp_path}, {})
-    assert (folder.fault, folder.lock_fault) == ("", "No locks available")
-    monkeypatch.setenv("HDF5_USE_FILE_LOCKING", "FALSE")
-    (folder,) = try_folders({"--log-dir": tmp_path}, {})
-    assert folder.lock_fault == "", "the remedy mends it"
