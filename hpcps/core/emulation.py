@@ -10,7 +10,6 @@ import bisect
 import math
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
@@ -19,7 +18,7 @@ from hpcps.core.layout import Roles
 from hpcps.core.pacing import Device
 from hpcps.errors import ConfigError, LaunchError
 
-__all__ = ["EmulatedPacer", "Emulation", "Trace", "server_device", "worker_device"]
+__all__ = ["EmulatedPacer", "Emulation", "server_device", "worker_device"]
 
 
 class Emulation:
@@ -114,16 +113,8 @@ class EmulatedPacer:
             self._overslept_s -= credit_s
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Trace:
-    """Seconds per sample: ``unit_s[i][w]`` holds for worker ``w`` from step ``steps[i]`` on; steps ascend."""
-
-    steps: tuple[int, ...]
-    unit_s: tuple[tuple[float, ...], ...]
-
-
-def read_trace(path: str | Path) -> Trace:
-    """Read lines ``STEP SECONDS SECONDS ...`` with one number per worker; skip empty lines and # comments.
+def read_trace(path: str | Path) -> dict[int, tuple[float, ...]]:
+    """Return each worker's seconds per sample by ascending step, from lines ``STEP SECONDS ...`` and # comments.
 
     Raises:
         ConfigError: the file is unreadable, has no step, or has an invalid line; names file and line.
@@ -133,23 +124,21 @@ def read_trace(path: str | Path) -> Trace:
     except (OSError, UnicodeDecodeError) as error:
         reason = getattr(error, "strerror", None) or str(error)
         raise ConfigError(f"cannot read trace {str(path)!r}: {reason}; correct emulate.trace") from error
-    steps: list[int] = []
-    rows: list[tuple[float, ...]] = []
+    rows: dict[int, tuple[float, ...]] = {}
     for number, line in enumerate(lines, start=1):
         words = line.split()
         if not words or words[0].startswith("#"):
             continue
-        problem = _problem(words, after=steps[-1] if steps else -1, num_workers=len(rows[0]) if rows else 0)
+        problem = _problem(words, after=next(reversed(rows), -1), num_workers=len(next(iter(rows.values()), ())))
         if problem:
             raise ConfigError(f"cannot read trace {str(path)!r} line {number}: {problem}; correct the line")
-        steps.append(int(words[0]))
-        rows.append(tuple(float(word) for word in words[1:]))
+        rows[int(words[0])] = tuple(map(float, words[1:]))
     if not rows:
         raise ConfigError(
             f"cannot read trace {str(path)!r}: got {len(lines)} lines without a step, need lines 'STEP SECONDS ...';"
             " correct emulate.trace"
         )
-    return Trace(steps=tuple(steps), unit_s=tuple(rows))
+    return rows
 
 
 def _problem(words: Sequence[str], *, after: int, num_workers: int) -> str:
@@ -178,10 +167,8 @@ def worker_device(config: EmulateConfig, worker: int) -> EmulatedDevice | None:
         ConfigError: the trace cannot be read.
     """
     if config.trace:
-        trace = read_trace(config.trace)
-        # The first line of the trace applies from step 0.
-        steps = (0, *trace.steps[1:])
-        return EmulatedDevice([(step, row[worker]) for step, row in zip(steps, trace.unit_s, strict=True)])
+        (_, first), *later = read_trace(config.trace).items()  # the first line applies from step 0
+        return EmulatedDevice([(step, row[worker]) for step, row in [(0, first), *later]])
     changes = [(0, config.sample_s / config.speeds[worker])] if config.speeds else []
     changes += [
         (change.step, config.sample_s / change.speed)
@@ -219,7 +206,7 @@ def check_emulation(config: EmulateConfig, roles: Roles) -> None:
                 " change --emulate-script or the number of ranks"
             )
     if config.trace:
-        num_columns = len(read_trace(config.trace).unit_s[0])
+        num_columns = len(next(iter(read_trace(config.trace).values())))
         if num_columns != num_workers:
             raise LaunchError(
                 f"cannot emulate trace {config.trace!r}: got {num_columns} workers, need {num_workers};"
@@ -239,11 +226,7 @@ def _without_trace(emulate: EmulateConfig) -> EmulateConfig:
     """Express a trace file, whose columns are those of the first attempt, as speeds and their changes."""
     if not emulate.trace:
         return emulate
-    trace = read_trace(emulate.trace)
-    rows = [tuple(emulate.sample_s / unit_s for unit_s in row) for row in trace.unit_s]
-    changes = [
-        f"{step}:{worker}={speed!r}"
-        for step, row in zip(trace.steps[1:], rows[1:], strict=True)
-        for worker, speed in enumerate(row)
-    ]
-    return emulate.replace(trace="", speeds=rows[0], script=(*emulate.script, *changes))
+    (_, first), *later = read_trace(emulate.trace).items()
+    changes = [f"{step}:{at}={emulate.sample_s / unit_s!r}" for step, row in later for at, unit_s in enumerate(row)]
+    speeds = tuple(emulate.sample_s / unit_s for unit_s in first)
+    return emulate.replace(trace="", speeds=speeds, script=(*emulate.script, *changes))

@@ -97,8 +97,7 @@ def write(folder: Path, text: str) -> Path:
 
 def test_a_trace_is_read_line_by_line(tmp_path: Path) -> None:
     trace = read_trace(write(tmp_path, "# two workers\n\n1 0.001 2e-3\n  11\t0.003  0.004\n"))
-    assert trace.steps == (1, 11)
-    assert trace.unit_s == ((0.001, 0.002), (0.003, 0.004))
+    assert list(trace.items()) == [(1, (0.001, 0.002)), (11, (0.003, 0.004))]
 
 
 @pytest.mark.parametrize(
