@@ -92,8 +92,7 @@ def with_requeue_defaults(request: Request, environ: Mapping[str, str]) -> Reque
     if request.resolved.config.checkpoint.dir or saves_itself(request):
         del wanted["checkpoint.default_dir"]
     values = {name: value for name, value in wanted.items() if sources[name] == DEFAULT_SOURCE}
-    flags = (*(f"--default={name}={value}" for name, value in values.items()), *request.flags)
-    return dataclasses.replace(with_defaults(request, values, environ)[0], flags=flags)
+    return with_defaults(request, values, environ)
 
 
 def run_job(request: Request, environ: Mapping[str, str]) -> int:

@@ -6,7 +6,6 @@ Without a launcher it starts a server and emulated workers on this host. Under m
 from __future__ import annotations
 
 import argparse
-import math
 import os
 import shlex
 import tempfile
@@ -17,8 +16,9 @@ from typing import TYPE_CHECKING
 from hpcps.cli import launch
 from hpcps.cli.output import write_private
 from hpcps.core.paths import user_path
+from hpcps.core.settings import SETTINGS
 from hpcps.demo import WARMUP_EPOCHS
-from hpcps.errors import HpcpsError, StorageError
+from hpcps.errors import ConfigError, HpcpsError, StorageError
 
 if TYPE_CHECKING:
     from hpcps.demo.training import Result
@@ -73,12 +73,9 @@ def _epochs(text: str) -> int:
 
 def _speeds(text: str) -> tuple[float, ...]:
     try:
-        speeds = tuple(map(float, text.replace(",", ":").split(":")))
-    except ValueError:
-        speeds = ()
-    if not speeds or not all(0 < speed < math.inf for speed in speeds):
-        raise argparse.ArgumentTypeError(f"got {text!r}, need a positive speed for each worker; write 3:2:1:1")
-    return speeds
+        return tuple(SETTINGS["emulate.speeds"].read(text))
+    except ConfigError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
 
 
 def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> int:

@@ -72,7 +72,8 @@ def _on_gpus(request: Request, environ: Mapping[str, str]) -> Request:
     if request.resolved.sources["server_num"] == SLURM and nodes:
         # A first component with GPUs trains, unless the user has counted the workers without it.
         trains = nodes[0].num_gpus and config.expected_workers + config.server_num != num_tasks
-        request = _with_servers(request, 1 if trains else config.server_num, environ)
+        # The ranks cannot derive this default from a step with other tasks than the job's.
+        request = with_defaults(request, {"server_num": str(1 if trains else config.server_num)}, environ)
         config = request.resolved.config
     if config.worker_endpoints or config.server_endpoints or request.num_ranks == 1:
         return request
@@ -84,12 +85,6 @@ def _on_gpus(request: Request, environ: Mapping[str, str]) -> Request:
         return request  # one process
     variables = {**request.variables, PER_GPU_VARIABLE: "1"}
     return dataclasses.replace(request, layout=layout, may_overcommit=True, variables=variables)
-
-
-def _with_servers(request: Request, num_servers: int, environ: Mapping[str, str]) -> Request:
-    """Fix the default number of servers, which ranks cannot derive from a step with other tasks than the job's."""
-    request = with_defaults(request, {"server_num": str(num_servers)}, environ)[0]
-    return dataclasses.replace(request, flags=(f"--default=server_num={num_servers}", *request.flags))
 
 
 def is_ddp_implied(request: Request, torchrun: TorchrunFlags) -> bool:

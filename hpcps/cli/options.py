@@ -164,7 +164,7 @@ class Request:
     restarts_always: bool = False
     variables: Mapping[str, str] = field(default_factory=dict)
     may_overcommit: bool = False
-    defaults: Mapping[str, str] = field(default_factory=dict)
+    defaults: settings.Layer = field(default_factory=partial(settings.Layer, source="", values={}))
     nodes: tuple[Node, ...] = ()
     hosts: tuple[str, ...] = ()
     launch_names: Mapping[str, str] = field(default_factory=dict)

@@ -23,7 +23,7 @@ from hpcps.cli.script_kind import explain_if_never_joined, warn_of_torchrun_scri
 from hpcps.core.config import RunConfig
 from hpcps.core.endpoints import host_of
 from hpcps.core.host_memory import paused_collector
-from hpcps.core.settings import SLURM, Layer, nested_layer, parse_assignment, resolve, show
+from hpcps.core.settings import SLURM, nested_layer, parse_assignment, resolve, show
 from hpcps.errors import ConfigError, HpcpsError
 
 __all__ = ["check_program", "main", "make_parser", "print_settings", "program_words", "report_once", "with_defaults"]
@@ -61,7 +61,7 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
         with report_once(is_rank=rank is not None):
             request = read_request(make_parser(), arguments, environ)
             assignments = make_parser().parse_args(request.flags).default or []
-            request, defaults = with_defaults(request, dict(map(parse_assignment, assignments)), environ)
+            request = with_defaults(request, dict(map(parse_assignment, assignments)), environ)
             if not request.show_config:
                 check_program(request.program, "hpcps run")
                 for endpoint in (*request.resolved.config.worker_endpoints, *request.resolved.config.server_endpoints):
@@ -77,7 +77,7 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
     from hpcps.runtime.supervisor_protocol import ADDRESS_VARIABLE
 
     PROCESS.cli_layers = request.layers
-    PROCESS.default_layers = (defaults,)
+    PROCESS.default_layers = (request.defaults,)
     PROCESS.start_dir = os.getcwd()
     PROCESS.is_run_command = True
     if address := os.environ.pop(ADDRESS_VARIABLE, ""):  # processes that the script starts are no ranks
@@ -93,18 +93,18 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
     return 0
 
 
-def with_defaults(request: Request, values: Mapping[str, str], environ: Mapping[str, str]) -> tuple[Request, Layer]:
-    """The request with other defaults for some settings, and the layer of these defaults.
+def with_defaults(request: Request, values: Mapping[str, str], environ: Mapping[str, str]) -> Request:
+    """The request with other defaults for some settings, and with the flags that pass them to its ranks.
 
     Raises:
         ConfigError: a setting is invalid.
     """
     from hpcps.launch.slurm import settings_of
 
-    values = {**request.defaults, **values}
-    defaults = nested_layer("defaults of the launch", values)
+    flags = (*(f"--default={name}={value}" for name, value in values.items()), *request.flags)
+    defaults = nested_layer("defaults of the launch", {**request.defaults.values, **values})
     resolved = resolve((nested_layer(SLURM, settings_of(environ)), defaults, *request.layers))
-    return dataclasses.replace(request, resolved=resolved, defaults=values), defaults
+    return dataclasses.replace(request, resolved=resolved, defaults=defaults, flags=flags)
 
 
 def program_words(program: Sequence[str]) -> tuple[str, ...]:
