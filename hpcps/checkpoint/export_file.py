@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import os
 import pickle
 import struct
 import uuid
@@ -135,6 +136,8 @@ def replacing(path: Path) -> Iterator[Path]:
     part = path.with_name(f"{path.name}.{uuid.uuid4().hex[:8]}.partial")
     try:
         yield part
+        with part.open("rb") as file:
+            os.fsync(file.fileno())  # or a crash of the host could leave neither the old file nor the new one
         part.replace(path)
     except (OSError, RuntimeError) as error:
         raise StorageError(f"cannot write {path}: {error}") from error
