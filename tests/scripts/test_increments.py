@@ -14,8 +14,10 @@ import pytest
 import safetensors.torch
 import torch
 from daily_jobs import ALL_IDS, TABLES, Model, assert_equal, ckpt, day_ids, train
+from ranks import run_ranks
 from safetensors.numpy import load_file, save_file
 
+import hpcps.torch as ht
 from hpcps.checkpoint import saved_table
 from hpcps.checkpoint.export_file import read_export, write_tensors
 from hpcps.checkpoint.sorted_rows import compare_keyed, merge_keyed, sorted_runs
@@ -59,14 +61,7 @@ def export_chain(days: Days, *flags: str, base: str = "0.safetensors") -> list[s
 
 
 def serve(model: dict[str, np.ndarray], name: str) -> np.ndarray:
-    table = f"tables.{name}."
-    if name not in TABLES or f"{table}weight" in model:
-        return model.get(name, model.get(f"{table}weight"))
-    rows = np.zeros((len(ALL_IDS), model[f"{table}rows"].shape[1]), np.float32)
-    if f"{table}seed" in model:
-        rows = SERVING["initial_rows"](ALL_IDS.numpy(), rows.shape[1], model[f"{table}seed"], model[f"{table}std"])
-    rows[model[f"{table}ids"]] = model[f"{table}rows"]
-    return rows
+    return SERVING["look_up"](model, f"tables.{name}", ALL_IDS.numpy()) if name in TABLES else model[name]
 
 
 @pytest.mark.parametrize("flags", [[], ["--trained-rows"]])
@@ -75,6 +70,32 @@ def test_the_code_of_the_guide_serves_what_the_job_evaluates(days: Days, flags: 
     for name, evaluated in zip(export_chain(days, *flags), days[1], strict=True):
         model = SERVING["apply"](model, load_file(name))
         assert_equal({key: torch.from_numpy(serve(model, key)) for key in evaluated}, evaluated)
+
+
+def test_numpy_alone_serves_a_model_of_hashed_texts() -> None:
+    texts = ["Oslo", " Lima ", "São Paulo", "12345678", "a text of more than sixteen bytes", "東京", "007", ""]
+    Path("cities.csv").write_text("city,n\n" + "".join(f"{text},1\n" for text in texts), encoding="utf-8")
+    ids = next(iter(ht.FileDataset("cities.csv", {"city": "hash"}).batches(len(texts))))["city"]
+    train("run", ids[:-2].repeat(20), partial(Model, ["shop"]))
+    assert ckpt("export", "run", "model.safetensors") == 0
+    served_ids = np.array([SERVING["hash_id"](text) for text in texts])
+    assert served_ids.tolist() == ids.tolist()
+
+    exported = load_file("model.safetensors")
+    rows = SERVING["look_up"](exported, "tables.shop", served_ids)
+    assert rows.any(axis=1).tolist() == [True] * 6 + [False] * 2
+    hidden = np.tanh(rows @ exported["hidden.weight"].T + exported["hidden.bias"])
+    outputs = hidden @ exported["out.weight"][0] + exported["out.bias"]
+
+    def loss_in_a_job(job: Any) -> float:
+        model = Model(["shop"])
+        ht.DistributedOptimizer(torch.optim.Adagrad(model.parameters()), model, job)
+        job.checkpoint(start_from="run")
+        with torch.no_grad():
+            return model.eval()(ids).item()
+
+    expected = run_ranks(loss_in_a_job, num_workers=1).results[0]
+    assert np.square(outputs - ids.sin().numpy()).mean() == pytest.approx(expected, rel=1e-5)
 
 
 @pytest.mark.parametrize(("flags", "base"), [([], "0.pt"), (["--trained-rows"], "0.safetensors")])
