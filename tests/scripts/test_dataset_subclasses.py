@@ -152,3 +152,15 @@ def test_a_subclass_that_overrides_nothing_keeps_the_fast_path() -> None:
     assert digest_samples(Named(VALUES)) == digest_samples(TensorDataset(VALUES)) != ""
     batched = Subset(Batched(), range(8))
     assert without_bypass(batched) is batched
+
+
+def test_collate_fn_gets_what_getitems_returns() -> None:
+    class Columns(TensorDataset):
+        def __getitems__(self, numbers: list[int]) -> dict[str, torch.Tensor]:
+            return {"x": VALUES[numbers]}
+
+    def job_of_one(job: Job) -> list[float]:
+        loader = ht.DistributedLoader(Columns(VALUES), 4, job, train=False, shuffle=False, collate_fn=lambda got: got)
+        return [value for batch in loader for value in batch["x"].tolist()]
+
+    assert ht.run(job_of_one) == VALUES.tolist()

@@ -336,9 +336,9 @@ def _fetch(dataset: Dataset[Any], collate_fn: Callable[[list[Any]], Any] | None,
     return _collate_samples(collate_fn, samples)
 
 
-def _collate_samples(collate_fn: Callable[[list[Any]], Any] | None, samples: Sequence[Any]) -> Any:
-    """Pass the samples as a list to the script's collate function, or else to torch's."""
-    return (torch.utils.data.default_collate if collate_fn is None else collate_fn)(list(samples))
+def _collate_samples(collate_fn: Callable[[list[Any]], Any] | None, samples: Any) -> Any:
+    """Pass the samples to the script's collate function, or else to torch's. ``__getitems__`` may give any type."""
+    return (torch.utils.data.default_collate if collate_fn is None else collate_fn)(samples)
 
 
 def _num_samples(dataset: Any) -> int:
