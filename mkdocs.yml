@@ -64,6 +64,7 @@ nav:
       - how-to/daily.md
   - Clusters:
       - how-to/slurm.md
+      - how-to/containers.md
       - how-to/mixed-cluster.md
       - how-to/failures.md
       - how-to/monitoring.md

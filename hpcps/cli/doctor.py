@@ -181,6 +181,7 @@ def _examine(environ: Mapping[str, str], *, launcher: str) -> RankHealth:
         memory_bytes=free_memory(),
         shared_bytes=disk.f_bavail * disk.f_frsize if disk else 0,
         shared_total_bytes=disk.f_blocks * disk.f_frsize if disk else 0,
+        namespaces=[os.stat(f"/proc/self/ns/{kind}").st_ino for kind in ("user", "pid")],
         gpus=gpus,
         gpu_kinds=gpu_kinds,
         num_gpus=probes.num_gpus(environ),

@@ -66,6 +66,7 @@ class RankHealth:
         memory_bytes: free memory of the host; 0: unknown.
         shared_bytes: free space in /dev/shm.
         shared_total_bytes: size of /dev/shm; 0 if it does not exist.
+        namespaces: its user and process namespaces; only ranks that share both can map each other's memory.
         gpus: the visible GPUs, by an identifier that is the same on all ranks of the host.
         gpu_kinds: their models and compute precisions.
         num_gpus: GPUs that the job has on this host.
@@ -89,6 +90,7 @@ class RankHealth:
     memory_bytes: int = 0
     shared_bytes: int = 0
     shared_total_bytes: int = 0
+    namespaces: Sequence[int] = ()
     gpus: Sequence[str] = ()
     gpu_kinds: Sequence[str] = ()
     num_gpus: int = 0
@@ -243,6 +245,9 @@ def _memory(hosts: _Hosts) -> Iterator[Finding]:
 
 def _shared_memory(hosts: _Hosts) -> Iterator[Finding]:
     for host, ranks in hosts.items():
+        if any(rank.namespaces != ranks[0].namespaces for rank in ranks):
+            got, remedy = "the ranks are in separate containers", "apptainer exec --sharens, or one container per host"
+            yield Finding(host=host, line="/dev/shm", got=got, need="need shared memory", remedy=remedy)
         free_bytes = ranks[0].shared_bytes
         total_bytes = ranks[0].shared_total_bytes
         need_bytes = max(_SHARED_BYTES, _SHARED_BYTES_PER_RANK * len(ranks))

@@ -65,6 +65,10 @@ IDLE_IB = {"speeds": {"eth0": 1000, "ib0": 100_000}}
 
 # the injected fault; then the expected hosts, table row, part of the message, and fix
 FAULTS = {
+    "a container of its own": (
+        {"gn3/1": {"namespaces": [7, 8]}},
+        ("gn3", "/dev/shm", "separate containers", "--sharens"),
+    ),
     "another torch": (
         {"gn3": {"versions": {**SOFTWARE, "torch": "2.4.1"}}},
         ("gn3", "software", "torch 2.4.1", "pip install torch==2.6.0"),

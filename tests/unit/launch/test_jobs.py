@@ -16,6 +16,7 @@ from hpcps.cli.main import main
 
 JOBS = Path(__file__).resolve().parents[3] / "jobs"
 NAMES = ("train.sbatch", "train_het.sbatch", "train_hybrid.sbatch", "train_mpirun.sbatch")
+NAMES += ("train_apptainer.sbatch", "train_pyxis.sbatch")
 SAVED = "--default=log.dir=hpcps-run-77 --default=checkpoint.default_dir=hpcps-checkpoints-77"
 PART = {"SLURM_JOB_ID": "77", "SLURM_JOB_NUM_NODES": "8"}
 HET = {
@@ -93,6 +94,20 @@ def test_bash_accepts_it(name: str) -> None:
 )
 def test_ranks_are_what_slurm_gives(slurm: Path, more: dict[str, str], flags: str) -> None:
     assert started(slurm, "train.sbatch", {**PART, **more}) == f"{ONE} {flags} RANK {SAVED} train.py --epochs 3"
+
+
+@pytest.mark.parametrize(
+    ("name", "container"),
+    [
+        ("train_apptainer.sbatch", "apptainer exec --nv --sharens image"),
+        ("train_pyxis.sbatch", "--container-image=image --container-mounts={0}:{0} --container-workdir={0}"),
+    ],
+)
+def test_each_task_runs_the_command_in_the_image(slurm: Path, name: str, container: str) -> None:
+    environ = {"PATH": os.environ["PATH"], "SLURM_CPUS_PER_TASK": "4", "SLURM_MPI_TYPE": "pmi2"}
+    subprocess.run(["bash", JOBS / name, "image", "run", "train.py"], env=environ, timeout=30, check=True)
+    srun = "srun --mpi=pmi2 --kill-on-bad-exit=1 --cpus-per-task=4"
+    assert (slurm / "srun.log").read_text() == f"{srun} {container.format(slurm)} hpcps run train.py\n"
 
 
 @pytest.mark.slow
