@@ -1,7 +1,8 @@
 """The transport interface: messages, streams, collectives and shared memory.
 
 A *message* is self-describing and may arrive at any time. A *stream* carries raw buffers in order between two ranks
-that both know what comes next, so each buffer costs one MPI message and is received in place.
+that both know what comes next, so each buffer costs one MPI message and is received in place. Over MPI, the
+body of a message travels as a stream too.
 
 Callbacks run on the progress thread. Methods must be called from that thread unless they say otherwise.
 """
@@ -85,11 +86,13 @@ class Transport(abc.ABC):
         kinds: by tag, the message class if it is not `Message`.
         is_single_process: this rank is the whole job, and passes bodies by reference.
         may_reduce_on_device: `reduce` accepts device memory wherever `reads_devices` holds.
+        pushes_merges: no step waits for this worker's pushes and responses, so streams go first. Never reset.
         wake_interval_s: while the script computes, arrivals of streams may be handled in batches this far apart.
     """
 
     is_single_process = False
     may_reduce_on_device = False
+    pushes_merges = False
     wake_interval_s = 0.0
 
     def __init__(self, rank: int) -> None:

@@ -12,15 +12,15 @@ from hpcps.core.units import MiB
 from hpcps.transport.base import Array
 from hpcps.transport.timeline import nothing
 
-__all__ = ["PIECE_BYTES", "PacedQueue", "Start", "countdown", "pieces"]
+__all__ = ["PacedQueue", "Start", "countdown", "pieces"]
 
-PIECE_BYTES = 64 * MiB
+_PIECE_BYTES = 64 * MiB
 
 Start: TypeAlias = Callable[[Callable[..., None]], None]
 """Starts a transfer. Its argument must be called when that has completed, but not before this function returns."""
 
 
-def pieces(buffer: Array, longest_bytes: int = PIECE_BYTES) -> list[Array]:
+def pieces(buffer: Array, longest_bytes: int = _PIECE_BYTES) -> list[Array]:
     """Split a one-dimensional buffer into views, in order. An empty buffer gives one piece."""
     step = max(1, longest_bytes // buffer.dtype.itemsize)
     return [buffer[at : at + step] for at in range(0, max(1, buffer.size), step)]
@@ -38,27 +38,30 @@ class PacedQueue:
     def __init__(self, limit: int) -> None:
         self.limit = limit
         self.num_inflight = 0
-        self._cost = 0
-        self._waiting: list[tuple[int, int, int, Start, Callable[[], None]]] = []
+        self._cost = 0.0
+        self._is_closed = False
+        self._waiting: list[tuple[int, int, float, Start, Callable[[], None]]] = []
         self._numbers = itertools.count()
 
-    def add(self, cost: int, start: Start, done: Callable[[], None] = nothing, *, priority: int = 0) -> None:
+    def add(self, cost: float, start: Start, done: Callable[[], None] = nothing, *, priority: int = 0) -> None:
         """Queue a transfer, ahead of those with a higher ``priority`` number."""
         heapq.heappush(self._waiting, (priority, next(self._numbers), cost, start, done))
         self._start_waiting()
 
     def close(self) -> None:
-        """Start no further transfer."""
-        self.limit = 0
+        """Start no further transfer that has a cost."""
+        self._is_closed = True
 
     def _start_waiting(self) -> None:
         while self._waiting and self._cost < self.limit:
             _, _, cost, start, done = heapq.heappop(self._waiting)
+            if cost and self._is_closed:
+                continue
             self._cost += cost
             self.num_inflight += 1
             start(partial(self._on_complete, cost, done))
 
-    def _on_complete(self, cost: int, done: Callable[[], None], *_: object) -> None:
+    def _on_complete(self, cost: float, done: Callable[[], None], *_: object) -> None:
         self._cost -= cost
         self.num_inflight -= 1
         self._start_waiting()

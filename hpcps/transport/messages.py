@@ -2,11 +2,9 @@
 
     small        the body is inlined in the envelope
     same host    the envelope locates the body in shared memory; the receiver reads it in place, then releases it
-    one-sided    the body of a push follows through the server's RMA window (`windows`)
-    otherwise    the body, which may be in device memory, follows as MPI messages into a buffer of the receiver
+    otherwise    the body, which may be in device memory, follows through `streams`; that of a push may be one-sided
 
-Messages with the same sender, receiver and tag are delivered in order. Their bodies share a paced queue at each end, so
-that the receiver can process the first while the last are in flight, and a slow receiver delays no other.
+Messages with the same sender, receiver and tag are delivered in order.
 Progress thread only, except for ``Message.release``.
 """
 
@@ -16,23 +14,22 @@ import itertools
 import struct
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
 from functools import partial
 
 import numpy as np
 from mpi4py import MPI
 
-from hpcps.core.units import GiB, KiB, MiB
+from hpcps.core.units import GiB
 from hpcps.errors import version_error
 from hpcps.transport.base import NO_BYTES, Bytes, Done, Message, Transport
-from hpcps.transport.chunking import PIECE_BYTES, PacedQueue, countdown, pieces
+from hpcps.transport.chunking import pieces
 from hpcps.transport.requests import Requests
 from hpcps.transport.shared_memory import Place, SharedMemory
+from hpcps.transport.streams import Streams
 from hpcps.transport.tags import Tag
 from hpcps.transport.timeline import nothing
 from hpcps.transport.wakeup import PeerWakeups
-from hpcps.transport.windows import Windows
 from hpcps.transport.world import World
 
 __all__ = ["ENVELOPE_BYTES", "Messenger"]
@@ -44,18 +41,11 @@ _LAYOUT = struct.Struct("<qqqqqq")
 _INLINE = -1
 _FOLLOWS = -2
 _PUT = -3
-"""In place of the process of a `Place`."""
+"""In place of the process of a `Place`. If the body follows, its piece size replaces the segment."""
 _INLINE_BYTES = ENVELOPE_BYTES - _LAYOUT.size
 _ALIGN_BYTES = 64
 _MAX_BODY_BYTES = {Tag.CONTROL: GiB}
 """A larger size means a corrupt envelope. Sizes of other tags are checked against the shard that they name."""
-_INFLIGHT_BYTES = MiB
-_EAGER_BYTES, _RENDEZVOUS_BYTES = 60 * KiB, 256 * KiB
-"""Piece sizes of bulk messages. They flow in both directions at once, and a rendezvous acknowledgement queues behind
-all data that travels in its direction. Open MPI's eager limit over TCP is 64 KiB."""
-_MAX_EAGER_BODY_BYTES = 4 * MiB
-"""Largest bulk message that is sent eagerly: the receiver's MPI may have to buffer it, and it fills the link's queue.
-"""
 _NUM_POSTED = 16
 """Every poll tests every posted receive. With more peers than this, one receive for any source replaces theirs."""
 
@@ -73,16 +63,16 @@ class Messenger:
 
     Args:
         transport: has the handlers and the progress thread.
-        world: its control communicator carries the envelopes, and its data communicator the bodies.
+        world: its control communicator carries the envelopes.
         requests: this rank's pending MPI requests.
         memory: this rank's shared memory.
         local_peers: the ranks that share memory with this one.
-        windows: the job's RMA windows, if it has any.
+        streams: carries the bodies that follow.
 
     Attributes:
         sent: the number of envelopes sent to each rank.
         received: the same of those received.
-        num_inflight: the envelopes and bodies, in either direction, that need polling to advance.
+        num_inflight: the sent envelopes that need polling to advance.
         lent: by number, what to do once the receiver has released a body.
     """
 
@@ -92,7 +82,7 @@ class Messenger:
     requests: Requests
     memory: SharedMemory
     local_peers: PeerWakeups
-    windows: Windows | None
+    streams: Streams
 
     def __post_init__(self) -> None:
         self.sent = np.zeros(self.world.size, np.int64)
@@ -100,7 +90,6 @@ class Messenger:
         self.num_inflight = 0
         self.lent: dict[int, Done] = {}
         self._numbers = itertools.count(1)
-        self._queues: dict[tuple[int, Tag, bool], PacedQueue] = defaultdict(partial(PacedQueue, _INFLIGHT_BYTES))
         self._incoming: dict[tuple[int, Tag], deque[_Incoming]] = defaultdict(deque)
         self._released: dict[int, list[int]] = {}
         self.transport.handlers[Tag.RELEASE] = self._on_releases
@@ -127,7 +116,7 @@ class Messenger:
             head = b""
         is_on_host = isinstance(body, np.ndarray)
         is_put = one_sided and body.size > 0 and is_on_host
-        place: Place | None = Place(_PUT if is_put else _FOLLOWS, 0, 0)
+        place: Place | None = None
         at_once = [done, released]
         on_release: Done = nothing
         if is_on_host and not is_put and len(head) + body.size <= _INLINE_BYTES:
@@ -136,7 +125,10 @@ class Messenger:
         elif is_put or rank not in self.local_peers.ranks:
             at_once = []
             on_release = released
-            self._transfer(rank, tag, body, done, is_put=is_put, is_send=True)
+            place = Place(_PUT if is_put else _FOLLOWS, self.streams.piece_bytes(tag, body.size), 0)
+            is_merge = self.transport.pushes_merges and tag in (Tag.PUSH, Tag.RESPONSE)
+            lane = Tag.PUT if is_put else tag
+            self.streams.transfer(rank, lane, body, done, piece_bytes=place.segment, is_send=True, is_merge=is_merge)
         elif place := self.memory.place_of(body):
             at_once = [released]
             on_release = done
@@ -165,27 +157,6 @@ class Messenger:
             self.requests.add(request, on_sent)
         self.local_peers.notify(rank)
 
-    def _transfer(self, peer: int, tag: Tag, body: Bytes, done: Done, *, is_put: bool, is_send: bool) -> None:
-        """Send or receive a body that follows its envelope. Both ends split it alike, and keep the order."""
-
-        def finish() -> None:
-            self.num_inflight -= 1
-            done()
-
-        def start(part: Bytes, then: Callable[..., None]) -> None:
-            post = self.world.data.Isend if is_send else self.world.data.Irecv
-            self.requests.add(post([part, MPI.BYTE], peer, tag), then)
-
-        self.num_inflight += 1
-        if is_put and self.windows is not None:
-            self.windows.transfer(peer, body, finish)
-            return
-        bulk_bytes = _EAGER_BYTES if body.size <= _MAX_EAGER_BODY_BYTES else _RENDEZVOUS_BYTES
-        parts = pieces(body, bulk_bytes if tag is Tag.BULK else PIECE_BYTES)
-        count = countdown(len(parts), finish)
-        for part in parts:
-            self._queues[peer, tag, is_send].add(part.size, partial(start, part), count)
-
     def _post_receive(self, source: int, buffer: Bytes) -> None:
         request = self.world.control.Irecv([buffer, MPI.BYTE], source, MPI.ANY_TAG)
         self.requests.add(request, partial(self._on_envelope, source, buffer))
@@ -197,14 +168,14 @@ class Messenger:
         number, head_bytes, body_bytes, *place = _LAYOUT.unpack_from(buffer.data)
         self._post_receive(posted_for, buffer)
         self.received[source] += 1
-        if min(head_bytes, body_bytes) < 0 or body_bytes > _MAX_BODY_BYTES.get(tag, 1024 * GiB):
+        follows = place[0] in (_FOLLOWS, _PUT)
+        if min(head_bytes, body_bytes, place[1] - follows) < 0 or body_bytes > _MAX_BODY_BYTES.get(tag, 1024 * GiB):
             raise version_error(
                 f"cannot receive a message from rank {source}: got sizes of {head_bytes} and {body_bytes} bytes for"
                 f" {tag.name}",
                 rank=self.world.rank,
                 op=tag.name.lower(),
             )
-        follows = place[0] in (_FOLLOWS, _PUT)
         free: Done = nothing
         if follows:
             body, free = self.memory.borrow(body_bytes)
@@ -225,7 +196,8 @@ class Messenger:
         if follows:
             incoming.message.began_s = time.monotonic()
             deliver = partial(self._deliver, tag, incoming)
-            self._transfer(source, tag, body, deliver, is_put=place[0] == _PUT, is_send=False)
+            lane = Tag.PUT if place[0] == _PUT else tag
+            self.streams.transfer(source, lane, body, deliver, piece_bytes=place[1], is_send=False)
         else:
             self._deliver(tag, incoming)
 

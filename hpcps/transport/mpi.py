@@ -89,9 +89,9 @@ class MpiTransport(Transport):
         self._windows = None
         if not isinstance(windows, str):
             self._windows = Windows(windows, world, workers, requests=requests, local_peers=peers)
-        self._streams = Streams(world.data, requests=requests, local_peers=peers)
+        self._streams = Streams(world.data, requests=requests, local_peers=peers, windows=self._windows)
         self._messenger = Messenger(
-            self, world, requests=requests, memory=memory, local_peers=peers, windows=self._windows
+            self, world, requests=requests, memory=memory, local_peers=peers, streams=self._streams
         )
 
     def start(self, *, is_awaited: Callable[[], bool], on_error: Callable[[BaseException], None]) -> None:
@@ -219,7 +219,7 @@ class MpiTransport(Transport):
         # communicator that reuses the freed one's id. So receive everything that was sent first.
         expected = np.zeros_like(messenger.sent)
         yield control.Ialltoall([messenger.sent, 1, MPI.INT64_T], [expected, 1, MPI.INT64_T]).Test
-        yield lambda: not (messenger.num_inflight or (messenger.received < expected).any())
+        yield lambda: not (self._has_inflight() or (messenger.received < expected).any())
         self._requests.cancel()
         if self._windows is not None:
             self._windows.free()
@@ -251,8 +251,8 @@ class MpiTransport(Transport):
         if progressed:
             self._backoff.reset()
             self._progressed_s = now_s
-        elif not self._has_job or (self._is_urgent() and now_s < self._progressed_s + _URGENT_S):
-            os.sched_yield()  # before the job nothing else needs the core, and sleep would slow the probes
+        elif self._is_urgent() and now_s < self._progressed_s + _URGENT_S:
+            os.sched_yield()
         else:
             if self._streams.local and now_s > self._reminded_s + _REMIND_S:
                 # Without single-copy transfers, a write within a host advances only while both ends poll.
@@ -265,9 +265,9 @@ class MpiTransport(Transport):
         has_new = self._progress.calls.__len__
         has_wakeups = self._backoff.has_wakeups
         is_polled = self._is_polled()
-        has_inflight = self._has_inflight() or self._collectives.buckets.num_inflight > 0
+        has_inflight = self._has_inflight() or self._collectives.buckets.num_inflight > 0 or not self._has_job
         # While chunks stream behind the script, nobody on this rank waits for them.
-        is_batched = has_wakeups and not is_polled and self._streams.has_inflight and not self._is_awaited()
+        is_batched = has_wakeups and not is_polled and self._streams.queue.num_inflight > 0 and not self._is_awaited()
         interval_s = self.wake_interval_s * is_batched
         sleep_s = self._backoff.next_s(needs_polling=is_polled, has_inflight=has_inflight)
         if sleep_s > 0:
@@ -278,18 +278,18 @@ class MpiTransport(Transport):
             self._woken_s = time.monotonic()
 
     def _is_urgent(self) -> bool:
-        """Within a host, each poll advances a collective by only a few small fragments."""
-        return bool(self._collectives.buckets.num_inflight and self._local_peers.ranks and self._is_awaited())
+        """Sleep slows the probes before the job. Within a host, a poll advances a collective by a few fragments."""
+        is_reducing = self._collectives.buckets.num_inflight and self._local_peers.ranks and self._is_awaited()
+        return bool(is_reducing) or not self._has_job
 
     def _is_polled(self) -> bool:
         """Return whether something is pending that triggers no wakeup: a condition, or MPI traffic within a host."""
         local = self._local_peers.ranks
         is_reducing = self._collectives.buckets.num_inflight or self._collectives.num_others
-        is_putting = self._windows is not None and self._windows.is_polled
-        return bool(self._progress.waiting or self._streams.local or is_putting or (local and is_reducing))
+        return bool(self._progress.waiting or self._streams.local or (local and is_reducing))
 
     def _has_inflight(self) -> bool:
-        return self._messenger.num_inflight > 0 or self._streams.has_inflight
+        return self._messenger.num_inflight > 0 or self._streams.num_inflight > 0
 
 
 def _why_no_windows(mode: str, *, spans_hosts: bool) -> str:

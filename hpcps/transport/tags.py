@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 
-__all__ = ["NOTICE_TAG", "Stream", "Tag"]
+__all__ = ["Stream", "Tag"]
 
 
 class Tag(enum.IntEnum):
@@ -20,17 +20,17 @@ class Tag(enum.IntEnum):
     """A request to the two-hop exchange of a rank, or its response."""
     PROGRESS = 19
     """A local rank's progress through its gradient."""
-
-
-NOTICE_TAG = 32
-"""Tag of the message that announces a piece in a server's window."""
+    PUT = 32
+    """Announces a piece in a server's window; no envelope has this tag."""
 
 
 class Stream(enum.IntEnum):
     """Streams, the most urgent first; they share the bodies' communicator. ``RACK_*`` are the hop within a rack."""
 
-    RACK_RESPONSE = NOTICE_TAG + 1
+    RACK_RESPONSE = Tag.PUT + 1
     RESPONSE = enum.auto()
     RACK_PUSH = enum.auto()
     PUSH = enum.auto()
     PROBE = enum.auto()
+    MERGE = enum.auto()
+    """Only a priority: that of the pushes and responses of merges."""

@@ -1,10 +1,10 @@
 """One-sided pushes from workers to servers: ``Rput`` into bounded slots of the server's windows, passive target.
 
     worker   Rput a piece into slot n mod K; when that is complete, Flush; then send notice n (an empty Issend)
-    server   receive the notice, Sync, copy the piece out, and only then post the receive of the next notice
+    server   receive the notice, Sync, copy the piece out, and only then post the receive of notice n + K / 2
 
-The envelope of a push gives its size, so both ends split it alike. A piece is complete before it is read.
-A matched notice n + 1 proves that slot n was copied out, and no slot is reused before that.
+A piece is complete before it is read. Each end has at most K / 2 pieces in flight (`streams`). So the worker puts piece
+n + K only after notice n + K / 2 was matched, which proves that piece n was copied out.
 Each slot has its own window, because Flush blocks until all puts of its window are complete.
 Only workers flush, and only to servers; there are no gets. Progress thread only, except `open_windows`.
 """
@@ -23,9 +23,8 @@ from mpi4py import MPI
 
 from hpcps.core.units import KiB, MiB, format_bytes
 from hpcps.transport.base import NO_BYTES, Bytes, Done
-from hpcps.transport.chunking import PacedQueue, countdown, pieces
 from hpcps.transport.requests import Requests
-from hpcps.transport.tags import NOTICE_TAG
+from hpcps.transport.tags import Tag
 from hpcps.transport.wakeup import PeerWakeups
 from hpcps.transport.world import World, gather_texts
 
@@ -119,25 +118,11 @@ class Windows:
     local_peers: PeerWakeups
 
     def __post_init__(self) -> None:
-        self._servers, self._slot_bytes = _layout(self.world, self.workers)
-        self._is_server = self.world.rank in self._servers
-        self._offsets = {worker: index * self._slot_bytes for index, worker in enumerate(self.workers)}
-        limit = 1 if self._is_server else NUM_SLOTS - 1
-        self._queues: dict[int, PacedQueue] = defaultdict(partial(PacedQueue, limit))
+        self._servers, self.slot_bytes = _layout(self.world, self.workers)
+        self._offsets = {worker: index * self.slot_bytes for index, worker in enumerate(self.workers)}
         self._turns: dict[int, Iterator[MPI.Win]] = defaultdict(partial(itertools.cycle, self.windows))
         self._unannounced: dict[int, deque[_Piece]] = defaultdict(deque)
-
-    @property
-    def is_polled(self) -> bool:
-        """True while a piece is in flight within this host; its completion triggers no wakeup."""
-        return any(self._queues[rank].num_inflight for rank in self.local_peers.ranks)
-
-    def transfer(self, peer: int, body: Bytes, done: Done) -> None:
-        """On a worker, put a body into a server's slots. On a server, fill it with a worker's next one."""
-        parts = pieces(body, self._slot_bytes)
-        count = countdown(len(parts), done)
-        for part in parts:
-            self._queues[peer].add(1, partial(self._take if self._is_server else self._put, peer, part), count)
+        self._unfilled: dict[int, deque[Bytes]] = defaultdict(deque)
 
     def free(self) -> None:
         """Free the windows. Collective, once no rank has pieces in flight: a server needs its lock until then."""
@@ -146,7 +131,8 @@ class Windows:
                 window.Unlock(server)
             window.Free()
 
-    def _put(self, server: int, part: Bytes, on_match: Callable[..., None]) -> None:
+    def put(self, server: int, part: Bytes, on_match: Callable[..., None]) -> None:
+        """On a worker, put a piece into its next slot on a server."""
         piece = _Piece(next(self._turns[server]), on_match)
         self._unannounced[server].append(piece)
         put = piece.window.Rput([part, MPI.BYTE], server, (self._offsets[self.world.rank], part.size, MPI.BYTE))
@@ -159,14 +145,19 @@ class Windows:
         while queue and queue[0].is_put:
             first = queue.popleft()
             first.window.Flush(server)
-            self.requests.add(self.world.data.Issend([NO_BYTES, MPI.BYTE], server, NOTICE_TAG), first.on_match)
+            self.requests.add(self.world.data.Issend([NO_BYTES, MPI.BYTE], server, Tag.PUT), first.on_match)
             self.local_peers.notify(server)
 
-    def _take(self, worker: int, part: Bytes, then: Done) -> None:
-        def copy_out(_: MPI.Status) -> None:
-            window = next(self._turns[worker])
-            window.Sync()
-            part[:] = np.asarray(window.tomemory()).view(np.uint8)[self._offsets[worker] :][: part.size]
-            then()
+    def take(self, worker: int, part: Bytes, then: Done) -> None:
+        """On a server, fill a buffer with a worker's next piece."""
+        self._unfilled[worker].append(part)
+        notice = self.world.data.Irecv([NO_BYTES, MPI.BYTE], worker, Tag.PUT)
+        self.requests.add(notice, partial(self._copy_out, worker, then))
 
-        self.requests.add(self.world.data.Irecv([NO_BYTES, MPI.BYTE], worker, NOTICE_TAG), copy_out)
+    def _copy_out(self, worker: int, then: Done, _: MPI.Status) -> None:
+        """Copy the oldest piece, whichever notice has completed: they were sent in order."""
+        part = self._unfilled[worker].popleft()
+        window = next(self._turns[worker])
+        window.Sync()
+        part[:] = np.asarray(window.tomemory()).view(np.uint8)[self._offsets[worker] :][: part.size]
+        then()

@@ -167,6 +167,7 @@ class WorkerClient(WorkerCollectives):
             if refusal:
                 raise PlanMismatchError(refusal, rank=self.rank)
         self._route = route
+        self.channel.transport.pushes_merges |= on_workers
         self._sent_end = None
         if self.grouping.generation > 0:
             self.channel.regroup([list(group.workers) for group in self.grouping.groups])

@@ -10,6 +10,7 @@ import zlib
 from collections import deque
 from collections.abc import Collection
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -18,7 +19,7 @@ from channel_cases import HOSTS, MODES, random_bytes
 from mpi4py import MPI
 from mpi_ranks import DEADLINE_S, Inbox, Ranks, all_done, free_world
 
-from hpcps.comm.channel import Bytes, Channel, Control, PullResponse, Push
+from hpcps.comm.channel import BulkMessage, Bytes, Channel, Control, PullResponse, Push
 from hpcps.comm.start import open_channel
 from hpcps.core.config import CommConfig
 from hpcps.core.units import MiB
@@ -28,6 +29,7 @@ from hpcps.transport.device_memory import is_built_for_devices
 from hpcps.transport.intra_node import find_intra_node
 from hpcps.transport.messages import ENVELOPE_BYTES
 from hpcps.transport.shared_memory import SharedMemory
+from hpcps.transport.tags import Stream
 from hpcps.transport.world import open_world
 
 NUM_PUSHES = 300
@@ -291,6 +293,38 @@ def test_messages_wait_at_their_sender_while_the_server_is_full(ranks: Ranks) ->
             all_done(channel, handles, "the frames to leave")
 
     ranks.play("messages", 1, body)
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("mode", ["messages", "rma"])
+@pytest.mark.parametrize("is_merge", [False, True])
+def test_only_a_merge_waits_while_chunks_of_a_sum_wait(ranks: Ranks, mode: str, is_merge: bool) -> None:
+    """The first chunk fills the link's queue until the server reads it."""
+    chunks, payload = [np.full(100, number, np.uint8) for number in range(2)], random_bytes(3 * MiB, 0)
+
+    def body(channel: Channel) -> None:
+        inbox, transport = Inbox(channel), channel.transport
+        if ranks.rank == 1:
+            transport.pushes_merges = is_merge
+            transport.call(partial(transport.limit_writes, 1))
+            for chunk in chunks:
+                transport.call(partial(transport.write, 0, Stream.PUSH, chunk))
+            handle = channel.push(0, b"", payload)
+            channel.bulk(0, b"", np.tile(payload, 4))
+            all_done(channel, [handle], "the push to leave")
+        elif ranks.rank == 0:
+            inbox.take(BulkMessage, "a larger message that was sent later").release()
+            push = None if is_merge else inbox.take(Push, "the push")
+            assert not inbox.all(Push)
+            for chunk in chunks:
+                into = np.empty_like(chunk)
+                channel.run(lambda done, into=into: transport.read(1, Stream.PUSH, into, lambda _: done()), "a chunk")
+                assert np.array_equal(into, chunk)
+            push = push or inbox.take(Push, "the merge")
+            assert np.array_equal(push.body, payload)
+            push.release()
+
+    ranks.play(mode, 1, body)
 
 
 # --- responses -------------------------------------------------------------------------------------------

@@ -28,6 +28,7 @@ from hpcps.telemetry.event_log import EventLog
 from hpcps.telemetry.reader import read_run
 from hpcps.transport import windows
 from hpcps.transport.collectives import Collectives
+from hpcps.transport.streams import Streams
 from hpcps.transport.world import open_world
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.link_survey import LinkSurvey
@@ -156,11 +157,11 @@ def test_a_worker_that_is_ahead_overwrites_no_slot(
     ranks: Ranks, calls: Counter[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The server begins to copy out only after every worker has queued more than its slots hold."""
-    slot_bytes, transfer, held = 1 << 16, windows.Windows.transfer, []
+    slot_bytes, transfer, held = 1 << 16, Streams.transfer, []
     workers, sizes = ranks.roles(1).workers, [1, 3 * windows.NUM_SLOTS * slot_bytes + 1]
     monkeypatch.setattr(windows, "_MAX_SLOT_BYTES", slot_bytes)
     if ranks.rank == 0:
-        monkeypatch.setattr(windows.Windows, "transfer", lambda *arguments: held.append(partial(transfer, *arguments)))
+        monkeypatch.setattr(Streams, "transfer", lambda *args, **how: held.append(partial(transfer, *args, **how)))
 
     def payload(worker: int, number: int) -> np.ndarray:
         return np.random.default_rng([worker, number]).integers(0, 256, sizes[number], np.uint8)

@@ -28,6 +28,18 @@ def test_transfers_start_by_priority_and_order_while_their_cost_is_below_the_lim
     assert (inflight, queue.num_inflight, done) == ({}, 0, ["a", "b", "c", "urgent"])
 
 
+def test_a_transfer_without_cost_waits_for_the_others_and_starts_in_a_closed_queue() -> None:
+    queue = PacedQueue(1)
+    inflight: dict[str, Callable[[], None]] = {}
+    for name, cost, priority in [("a", 1, 0), ("free", 0, 1), ("b", 1, 0), ("dropped", 1, 0)]:
+        queue.add(cost, partial(inflight.__setitem__, name), priority=priority)
+    inflight.pop("a")()
+    assert list(inflight) == ["b"]
+    queue.close()
+    inflight.pop("b")()
+    assert list(inflight) == ["free"]
+
+
 def test_a_sent_buffer_is_freed_without_a_garbage_collection() -> None:
     queue, body, inflight, sizes = PacedQueue(2), np.zeros(6, np.uint8), [], []
     is_alive = weakref.ref(body)
