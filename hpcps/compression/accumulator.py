@@ -1,4 +1,4 @@
-"""The weighted mean of the gradients in one aggregation window of one shard.
+"""The one accumulator: it sums the parts of a chunk, and the pushes in an aggregation window of a shard.
 
 The newest payloads are kept by reference, because a window often holds only one and several can be decoded in one pass
 over memory. `Accumulator.flush` adds them to the sum, which releases the caller's memory.
@@ -13,6 +13,7 @@ over memory. `Accumulator.flush` adds them to the sum, which releases the caller
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 
 import numpy as np
 
@@ -30,63 +31,77 @@ class Accumulator:
     """Computes a weighted sum of payloads in arrival order.
 
     Args:
-        numel: elements of the shard, at least 1.
-        dtype: ``float32`` or ``float64``; the dtype of the shard and of the sum.
+        numel: elements of the sum, at least 1.
+        dtype: ``float32`` or ``float64``.
         device: computes the sums; None for the host.
+        out: holds the sums; by default they get their own memory.
     """
 
     max_pending = 8
     """Maximum payloads per pass; adding one more sums the pending ones first."""
 
-    def __init__(self, numel: int, dtype: str, device: Device | None = None) -> None:
+    def __init__(self, numel: int, dtype: str, device: Device | None = None, *, out: RealArray | None = None) -> None:
         self._device = device
         self._numel = numel
         self._dtype = np.dtype(dtype)
-        self._smallest_total = float(np.finfo(self._dtype).tiny)
-        self._sum: RealArray | None = None
+        self._sum = out
         self._has_sum = False
-        self._payloads: list[Bytes] = []
-        self._codecs: list[Codec] = []
-        self._weights: list[float] = []
+        self._pending: list[tuple[Bytes, Codec, float]] = []
+        self._releases: list[Callable[[], None]] = []
 
     @property
     def num_pending(self) -> int:
         """The number of payloads whose memory is still in use."""
-        return len(self._payloads)
+        return len(self._pending)
 
-    def add(self, payload: Bytes, weight: float, *, codec: Codec = Codec.NONE) -> None:
+    def add(
+        self, payload: Bytes, weight: float, *, codec: Codec = Codec.NONE, release: Callable[[], None] | None = None
+    ) -> None:
         """Add a payload. Its memory must not change until `flush` or `mean` returns.
 
         Args:
-            payload: contiguous bytes, whose size the server has checked; not modified.
+            payload: contiguous bytes, not modified.
             weight: its weight in the mean, 0 or more.
             codec: its codec.
+            release: frees its memory; `flush` and `release` call it.
         """
-        if len(self._payloads) == self.max_pending:
+        if len(self._pending) == self.max_pending:
             self.flush()
-        self._payloads.append(payload)
-        self._codecs.append(codec)
-        self._weights.append(weight)
+        self._pending.append((payload, codec, weight))
+        if release is not None:
+            self._releases.append(release)
 
-    def flush(self) -> None:
-        """Add the pending payloads to the sum, so that the caller can reuse their memory.
+    def flush(self) -> RealArray | None:
+        """Add the pending payloads and release them. Return the sum where it is, or None if nothing was added.
 
         Raises:
-            ProtocolError: a payload is not a valid encoding of this shard; the sum is unchanged.
+            ProtocolError: a payload is not a valid encoding of so many elements; the sum is unchanged.
         """
-        self._add_pending(self._weights)
+        if self._pending:
+            if self._sum is None:
+                self._sum = (self._device or np).empty(self._numel, self._dtype)
+            payloads, codecs, weights = zip(*self._pending, strict=True)
+            try:
+                place = self._device or dispatch
+                place.decode_accumulate(self._sum, list(payloads), codecs, weights, assign=not self._has_sum)
+            except ValueError as error:
+                raise version_error(f"{error}", op="accumulate") from error
+            self._has_sum = True
+            self._pending = []
+        self.release()
+        return self._sum if self._has_sum else None
+
+    def release(self) -> None:
+        """Release the payloads. Call it once the result of `mean`, which may be one of them, has been used."""
+        while self._releases:
+            self._releases.pop(0)()
 
     def take_sum(self) -> RealArray | None:
-        """Remove and return the weighted sum, or None if nothing was added.
-
-        Raises:
-            ProtocolError: see `flush`.
-        """
-        self.flush()
-        total = np.asarray(self._sum) if self._has_sum else None
+        """Remove the result of `flush`, and return it on the host."""
+        total = self.flush()
         self._sum = None
         self._has_sum = False
-        return total
+        return None if total is None else np.asarray(total)
 
     def put_sum(self, total: RealArray) -> None:
         """Continue from the sum that `take_sum` of another accumulator returned.
@@ -94,7 +109,7 @@ class Accumulator:
         Raises:
             ProtocolError: its shape or dtype differs, or this accumulator is not empty.
         """
-        if total.shape != (self._numel,) or total.dtype != self._dtype or self._has_sum or self._payloads:
+        if total.shape != (self._numel,) or total.dtype != self._dtype or self._has_sum or self._pending:
             raise ProtocolError(
                 f"cannot restore a sum: got {total.shape} {total.dtype}, need {self._numel} elements of {self._dtype}"
                 " and an empty accumulator; build the same model on every rank",
@@ -103,19 +118,6 @@ class Accumulator:
         self._sum = (self._device or np).empty(self._numel, self._dtype)
         self._has_sum = True
         self._sum[:] = total
-
-    def _add_pending(self, weights: list[float]) -> None:
-        if not self._payloads:
-            return
-        if self._sum is None:
-            self._sum = (self._device or np).empty(self._numel, self._dtype)
-        try:
-            place = self._device or dispatch
-            place.decode_accumulate(self._sum, self._payloads, self._codecs, weights, assign=not self._has_sum)
-        except ValueError as error:
-            raise version_error(f"{error}", op="accumulate") from error
-        self._has_sum = True
-        self._clear_pending()
 
     def mean(self, total_weight: float) -> RealArray:
         """Return the weighted sum divided by the total weight, and reset the accumulator.
@@ -129,28 +131,23 @@ class Accumulator:
         Raises:
             ProtocolError: nothing was added, or the total weight is out of range; the sum is unchanged.
         """
-        if not (self._payloads or self._has_sum) or not self._smallest_total <= total_weight < math.inf:
+        smallest = float(np.finfo(self._dtype).tiny)
+        if not (self._pending or self._has_sum) or not smallest <= total_weight < math.inf:
             raise ProtocolError(
-                f"cannot take a mean: {len(self._payloads)} payloads pending, total weight {total_weight}; need at"
-                f" least 1 and a finite weight from {self._smallest_total:.3g}; close a window only when it holds"
-                " weight",
+                f"cannot take a mean: {len(self._pending)} payloads pending, total weight {total_weight}; need at"
+                f" least 1 and a finite weight from {smallest:.3g}; close a window only when it holds weight",
                 op="accumulate",
             )
-        single = not self._has_sum and len(self._payloads) == 1 and self._weights[0] == total_weight
-        if single and self._codecs[0] is Codec.NONE and address_of(self._payloads[0]) % self._dtype.itemsize == 0:
-            result: RealArray = self._payloads[0].view(self._dtype)
-        else:
-            self._add_pending([1.0] if single else self._weights)
-            assert self._sum is not None  # at least one payload was added
-            if not single:  # a single payload with the whole weight is only decoded
-                with np.errstate(all="ignore"):
-                    self._sum *= self._sum.dtype.type(1.0 / total_weight)
-            result = self._sum
-        self._clear_pending()
+        single = not self._has_sum and len(self._pending) == 1 and self._pending[0][2] == total_weight
+        if single:  # a single payload with the whole weight is only decoded
+            payload, codec, _ = self._pending.pop()
+            if codec is Codec.NONE and address_of(payload) % self._dtype.itemsize == 0:
+                return payload.view(self._dtype)
+            self._pending.append((payload, codec, 1.0))
+        total = self.flush()
+        assert total is not None  # at least one payload was added
         self._has_sum = False
-        return result
-
-    def _clear_pending(self) -> None:
-        self._payloads = []
-        self._codecs = []
-        self._weights = []
+        if not single:
+            with np.errstate(all="ignore"):
+                total *= total.dtype.type(1.0 / total_weight)
+        return total

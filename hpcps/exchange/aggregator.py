@@ -21,8 +21,9 @@ from functools import partial
 
 import numpy as np
 
-from hpcps.compression import dispatch
+from hpcps.compression.accumulator import Accumulator
 from hpcps.compression.encoder import DEVICE_CODECS, Device, Encoder
+from hpcps.core.codecs import Codec
 from hpcps.exchange.plan import Chunk, ExchangePlan
 from hpcps.exchange.wire import AGGREGATOR_HOP, RELAY_HOP, Hop, Wire
 from hpcps.transport.base import NO_BYTES, Array, Bytes
@@ -44,7 +45,7 @@ class _Slot:
     chunk: Chunk
     raw_bytes: int
     encoder: Encoder
-    codecs: list[int]
+    codecs: list[Codec]
     """Those of the parts."""
     most_bytes: int
     """The size of the largest part or sum."""
@@ -136,7 +137,7 @@ class Aggregator:
                     chunk=chunk,
                     raw_bytes=chunk.numel * itemsize,
                     encoder=encoder,
-                    codecs=[int(spec.codec) for spec in parts.values()],
+                    codecs=[spec.codec for spec in parts.values()],
                     most_bytes=max(spec.wire_bytes(chunk.numel, itemsize) for spec in {encoder.spec, *parts.values()}),
                     parts=dict.fromkeys(parts, NO_BYTES),
                     targets=sorted([*parts][first:] + [*parts][:first], key=self._rank.__eq__),
@@ -166,10 +167,9 @@ class Aggregator:
         encoder = slot.encoder
         buffer = self._borrow()
         total = (buffer if encoder.is_plain else self._total)[: slot.raw_bytes].view(encoder.dtype)
-        terms = list(slot.parts.values()), slot.codecs, [1.0] * len(slot.parts)
-        is_done = None if slot.device is None else _begin_on(slot.device, encoder, *terms)
+        is_done = None if slot.device is None else _begin_on(slot.device, slot)
         if is_done is None:
-            dispatch.decode_accumulate(total, *terms, assign=True)
+            _add_parts(slot, out=total)
             send = partial(self._on_sum, slot, buffer, encoder.encode(total, buffer).payload)
         else:
             send = partial(self._on_device_sum, slot, buffer, total)
@@ -208,13 +208,16 @@ class Aggregator:
             self._wire.write(target, self._hop.response, sent, on_sent, raw_bytes=slot.raw_bytes)
 
 
-def _begin_on(
-    device: Device, encoder: Encoder, parts: list[Bytes], codecs: list[int], weights: list[float]
-) -> Callable[[], bool] | None:
+def _add_parts(slot: _Slot, device: Device | None = None, *, out: Array | None = None) -> Array | None:
+    total = Accumulator(slot.encoder.numel, slot.encoder.dtype, device, out=out)
+    for part, codec in zip(slot.parts.values(), slot.codecs, strict=True):
+        total.add(part, 1.0, codec=codec)
+    return total.flush()
+
+
+def _begin_on(device: Device, slot: _Slot) -> Callable[[], bool] | None:
     """Return None if the device is out of memory: the host makes this response, bit-identical, and the next retries."""
     with contextlib.suppress(MemoryError), device.aside():
-        total = device.empty(encoder.numel, np.float32)
-        device.decode_accumulate(total, parts, codecs, weights, assign=True)
-        encoder.begin(total, device)
+        slot.encoder.begin(_add_parts(slot, device), device)
         return device.record()
     return None

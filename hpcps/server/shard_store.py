@@ -86,16 +86,9 @@ class HeldShard:
     """The buffer that backs the values."""
     readers: list[RequestHandle] = field(default_factory=list)
     """Pull responses that still read the values."""
-    pending: list[Message] = field(default_factory=list)
-    """Pushes whose payloads the accumulator still refers to."""
     lookahead: Lookahead = field(default_factory=Lookahead)
     residuals: Mapping[str, Array] = field(default_factory=dict)
     """Those of the resumed checkpoint, until the first update. The name ``owed`` selects their sum."""
-
-    def release_pending(self) -> None:
-        """Release the pushes, once the accumulator has read them."""
-        while self.pending:
-            self.pending.pop(0).release()
 
 
 class ShardStore:
@@ -165,18 +158,14 @@ class ShardStore:
             header, payload = held.outer.take_change(header, payload, newest_clock=contents.options_clock)
         for index, mark in enumerate(header.presence):
             contents.presence[index] |= mark
-        held.total.add(payload, action.weight, codec=header.codec)
-        if held.total.num_pending == 1:
-            held.release_pending()
-        held.pending.append(message)
+        held.total.add(payload, action.weight, codec=header.codec, release=message.release)
 
     def settle(self) -> None:
         """Decode the pending payloads of open windows, which frees their receive buffers for the next pushes."""
         for key, held in self.shards.items():
-            if held.pending:
+            if held.total.num_pending:
                 began_s = time.monotonic()
                 held.total.flush()
-                held.release_pending()
                 self._channel.timeline.add("apply", began_s, what=f"a sum of shard {key}")
 
     def pull(self, frame: Pull) -> None:
@@ -200,7 +189,7 @@ class ShardStore:
             elif action.step_frac > 0:
                 predicted = self._step(held, mean, step_frac=action.step_frac)
         self._device.pace(action.version, contents.num_bytes, began_s=began_s)
-        held.release_pending()
+        held.total.release()
         held.residuals = {}
         held.version = action.version
         contents.num_bytes = 0
@@ -292,7 +281,6 @@ class ShardStore:
         self.responses.reset(key)
         self._retired.append((held.memory, held.readers))
         total = held.total.take_sum()
-        held.release_pending()
         arrays = {VALUES: held.rule.values, **held.rule.state(), **held.outer.state()}
         return held.contents, arrays if total is None else arrays | {_SUM: total}
 

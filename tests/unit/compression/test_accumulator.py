@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import numpy as np
 import pytest
 from hypothesis import given, settings
@@ -169,6 +171,21 @@ def test_more_payloads_than_one_pass_takes_are_folded_on_the_way():
         assert accumulator.num_pending <= Accumulator.max_pending
     assert accumulator.num_pending == 1
     assert accumulator.mean(count).tobytes() == oracle(xs, [1.0] * count, count).tobytes()
+
+
+def test_a_payload_is_released_once_and_only_after_it_was_read():
+    xs, released = payloads("float32", Accumulator.max_pending + 1), []
+    accumulator = Accumulator(1000, "float32")
+    for number, x in enumerate(xs):
+        assert not released
+        accumulator.add(raw(x), 1.0, release=partial(released.append, number))
+    assert released == list(range(len(xs) - 1))
+    accumulator.mean(len(xs))
+    accumulator.add(raw(xs[0]), 1.0, release=partial(released.append, "the mean itself"))
+    accumulator.mean(1.0)
+    assert released == list(range(len(xs)))
+    accumulator.release()
+    assert released[len(xs) :] == ["the mean itself"]
 
 
 def test_invalid_payloads_are_refused_and_change_nothing():
