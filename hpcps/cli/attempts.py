@@ -181,7 +181,7 @@ def _run_once(
     )
     with contextlib.closing(SupervisorThread(supervisor, is_local=_is_local(request, environ))) as thread:
         variables = {**request.variables, **counts, ADDRESS_VARIABLE: thread.address}
-        command = job_command(dataclasses.replace(request, variables=variables), environ, explains=False)
+        command = job_command(dataclasses.replace(request, variables=variables), environ)
         with contextlib.nullcontext() if hosts is None else hosts.watching(thread):
             environment = command.environment(environ)
             code, is_intended = run_child(command.argv, environment, saves=config.checkpoint.is_on, thread=thread)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import os
-import shlex
 import signal
 import subprocess
 import sys
@@ -133,7 +132,6 @@ def run_child(
 
     Returns: its exit code, and whether the exit was intended.
     """
-    say(shlex.join(words))
     signals = SignalForwarder(saves=saves, thread=thread)
 
     def prepare() -> None:

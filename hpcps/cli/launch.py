@@ -1,7 +1,7 @@
 """``hpcps launch``: find the launcher, build its command line, and start ``hpcps run`` under it.
 
-It works out the flags for root, oversubscription, binding and srun's MPI type by itself, and prints the command and the
-reasons on stderr. ``--dry-run`` stops there.
+It works out the flags for root, oversubscription, binding and srun's MPI type by itself. ``--dry-run`` prints the
+command and the reasons.
 """
 
 from __future__ import annotations
@@ -79,6 +79,7 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
         print(f"hpcps launch: {error}", file=sys.stderr)
         return 2 if isinstance(error, ConfigError) else 1
     if request.dry_run:
+        sys.stderr.writelines(f"hpcps launch: {reason}\n" for reason in command.reasons)
         if not request.resolved.config.ddp and request.num_ranks != 1:  # in a real run, rank 0 warns
             warn_of_torchrun_script(request.program, "hpcps launch")
         hidden = ["env", *(f"--unset={name}" for name in command.hidden)] if command.hidden else []

@@ -18,7 +18,8 @@ from hpcps.cli.options import Request
 from hpcps.cli.run import program_words
 from hpcps.core.config import RunConfig
 from hpcps.core.endpoints import as_address, host_of, match_name
-from hpcps.core.units import counted
+from hpcps.core.host_memory import free_memory
+from hpcps.core.units import MiB, counted, format_bytes
 from hpcps.errors import ConfigError, LaunchError
 from hpcps.launch import environment, host_identity, mpirun
 from hpcps.launch.arguments import protect
@@ -51,10 +52,12 @@ _FORWARD = (
 _TIMEOUT_S = 60.0
 """For a login, and Python's start from a cold network file system."""
 _MAX_PARALLEL = 32
+_RANK_BYTES = 128 * MiB
+"""Less than the private memory of a rank that has only imported torch, so no job that fits is refused."""
 
 
-def job_command(request: Request, environ: Mapping[str, str], *, name: str = "run", explains: bool = True) -> Command:
-    """The command line that runs an hpcps command on each rank; prints the reasons for its flags if it ``explains``."""
+def job_command(request: Request, environ: Mapping[str, str], *, name: str = "run") -> Command:
+    """The command line that runs an hpcps command on each rank."""
     from hpcps.telemetry.console import RELAY_VARIABLE, is_terminal
 
     _check_outside_rank(environ)
@@ -83,10 +86,13 @@ def job_command(request: Request, environ: Mapping[str, str], *, name: str = "ru
         may_span_hosts=not parts and any(each in environ for each in ALLOCATIONS),
         follows_loss=request.follows_loss,
     )
-    if explains:
-        for reason in (*command.reasons, *reasons):
-            print(f"hpcps launch: {reason}", file=sys.stderr)
-    return dataclasses.replace(command, env={**command.env, **variables}, hidden=hidden)
+    if command.is_local and 0 < (free_bytes := free_memory()) < num_ranks * _RANK_BYTES:
+        raise LaunchError(
+            f"cannot start {counted(num_ranks, 'rank')} on this host: each needs over {format_bytes(_RANK_BYTES)}, and"
+            f" {format_bytes(free_bytes)} of memory are free; lower --worker-num, or use more hosts"
+        )
+    env = {**command.env, **variables}
+    return dataclasses.replace(command, env=env, hidden=hidden, reasons=(*command.reasons, *reasons))
 
 
 def host_command(request: Request, environ: Mapping[str, str], host: str, argv: Sequence[str]) -> Command:
@@ -228,7 +234,7 @@ def check_endpoints(request: Request, environ: Mapping[str, str]) -> Request:
     used = list(dict.fromkeys(map(host_of, (*config.worker_endpoints, *config.server_endpoints))))
     if not used or request.dry_run:
         return request
-    job_command(request, environ, explains=False)  # mistakes in the counts need no look-up
+    job_command(request, environ)  # mistakes in the counts need no look-up
     hosts = list(dict.fromkeys([*used, *request.hosts]))
     if nodes := job_hosts(environ):
         names, hostnames = _among_nodes(request, environ, hosts, nodes)

@@ -21,17 +21,7 @@ from hpcps.coordinator.router import Router
 from hpcps.coordinator.sample_checks import SampleChecks
 from hpcps.coordinator.state_machine import Coordinator, Response
 from hpcps.core.config import RunConfig
-from hpcps.core.events import (
-    CapacityEvent,
-    ChangeEvent,
-    Event,
-    LinksEvent,
-    MovedEvent,
-    ScriptEvent,
-    SharesEvent,
-    StaleEvent,
-    TopologyEvent,
-)
+from hpcps.core.events import Event, PathEvent, ScriptEvent, SharesEvent, StaleEvent, TopologyEvent
 from hpcps.core.layout import Roles, Route
 from hpcps.errors import version_error
 from hpcps.protocol.batch_messages import (
@@ -58,6 +48,7 @@ from hpcps.protocol.control_base import ControlMessage
 from hpcps.protocol.control_wire import encode_control
 from hpcps.protocol.order_messages import OrderDigest, SampleSketch
 from hpcps.telemetry.event_log import EventLog
+from hpcps.telemetry.logs import DETAIL
 
 __all__ = ["CoordinatorService"]
 
@@ -65,6 +56,10 @@ logger = logging.getLogger(__name__)
 
 _STALE_STEPS = 3
 """The mean staleness, in steps, that deserves a hint. By default a worker has at most two steps in flight."""
+_LEVELS = dict.fromkeys(("capacity", "change", "links", "moved"), logging.DEBUG) | {"optimizer": DETAIL}
+"""The log level of the events that the console does not show, by name."""
+_SIZES_S = 30.0
+"""The least time between two lines about batch sizes on the console."""
 
 
 class CoordinatorService:
@@ -107,8 +102,11 @@ class CoordinatorService:
         self._deferred: list[ServerLoad | DrainTo] = []
         """Messages that could start a migration, held back while a checkpoint is in progress."""
         self._own_messages: list[ControlMessage] = []
-        self._logged_sizes: set[bool] = set()
-        """The console shows the first sizes of the warm-up (True), and the first after it (False)."""
+        self._sizes: SharesEvent | None = None
+        """The latest change of the batch sizes."""
+        self._shown_sizes: tuple[int, ...] = ()
+        self._sizes_due_s = 0.0
+        self._exchange = ""
         control_flow = ControlFlow(len(roles.workers))
         samples = SampleChecks(len(roles.workers))
         self._handlers: dict[type, Callable[[Any], Iterable[tuple[int, ControlMessage]] | None]] = {
@@ -270,20 +268,31 @@ class CoordinatorService:
         return max(0.0, self._progress.due_s - now_s)
 
     def _show_progress(self, *, is_last: bool = False) -> None:
-        progress = self.state.progress
-        is_async = len(self.state.grouping.groups) > 1
-        self._progress.show(progress, is_async=is_async, is_last=is_last)
+        self._show_sizes(is_last=is_last)
+        self._progress.show(self.state.progress, is_async=len(self.state.grouping.groups) > 1, is_last=is_last)
+
+    def _show_sizes(self, *, is_last: bool = False) -> None:
+        """Log the current batch sizes, if they differ from the last logged ones and such a line is due."""
+        is_due = is_last or time.monotonic() >= self._sizes_due_s
+        if is_due and self._sizes and self._sizes.counts != self._shown_sizes:
+            self._shown_sizes = self._sizes.counts
+            self._sizes_due_s = time.monotonic() + _SIZES_S
+            logger.info("%s", self._sizes)
 
     def _report(self, event: Event) -> None:
         self._events.write(event)
         self._progress.evidence.note(event)
-        again = False
-        hint = ""
-        if isinstance(event, SharesEvent):
-            again = event.is_early in self._logged_sizes
-            self._logged_sizes.add(event.is_early)
-            hint = "" if again or event.is_early else "; later changes appear only in hpcps report"
-        quiet = again or isinstance(event, CapacityEvent | ChangeEvent | LinksEvent | MovedEvent)
-        quiet |= isinstance(event, TopologyEvent) and not event.uplink_bytes_per_s
-        quiet |= isinstance(event, ScriptEvent) and bool(event.warning)  # the first worker has logged it
-        logger.log(logging.DEBUG if quiet else logging.INFO, "%s%s", event, hint)
+        if not isinstance(event, SharesEvent):
+            quiet = isinstance(event, TopologyEvent) and not event.uplink_bytes_per_s
+            quiet |= isinstance(event, ScriptEvent) and bool(event.warning)  # the first worker has logged it
+            # The event of the exchange that follows says the same, and more.
+            quiet |= isinstance(event, PathEvent) and event.what == "reduction" and event.chosen != "torch"
+            if event.name == "exchange":  # new groups plan it again
+                quiet = str(event) == self._exchange
+                self._exchange = str(event)
+            logger.log(DETAIL if quiet else _LEVELS.get(event.name, logging.INFO), "%s", event)
+            return
+        is_unequal = max(event.counts) > min(event.counts) + 1  # the sizes start equal
+        if (event.counts != self._sizes.counts) if self._sizes else is_unequal:
+            self._sizes = event
+            self._show_sizes()

@@ -317,9 +317,9 @@ class LogConfig(Section, frozen=True, kw_only=True):
 
     dir: Annotated[str, "directory for per-rank logs and events; empty: hpcps-run, or none for a single process"] = ""
     level: Annotated[
-        Literal["debug", "info", "warning", "error"], "console log level of rank 0: debug, info, warning or error"
+        Literal["debug", "info", "warning", "error"], "console log level: debug, info, warning or error"
     ] = "info"
-    progress_s: Annotated[Positive, "seconds between progress lines"] = 2.0
+    progress_s: Annotated[Positive, "seconds between progress updates; a file gets every 30th"] = 2.0
     trace_at: Annotated[
         tuple[Annotated[int, Meta(ge=2)], ...],
         "steps (2 or later) at which a 12-step trace starts; see hpcps trace",

@@ -74,7 +74,7 @@ class Mail:
         with self._worker.metrics.waiting():
             if math.isfinite(at_most_s):
                 return control.wait_at_most(at_most_s, until)
-            control.wait(f"worker {peer}, which shares the rows of a batch with this one", until=until)
+            control.wait(f"rank {self._ranks[peer]}, which shares the rows of a batch with this one", until=until)
         return True
 
     def receive(self, peer: int, key: Key) -> Leaves:

@@ -87,8 +87,8 @@ def choose_groups(
     if model.is_timed:
         reason += f"; predicted {format_seconds(chosen.seconds)} per global batch"
     if model.is_timed and len(groups) > 1:
-        whole_s = format_seconds(model.predict((tuple(speeds),)).seconds)
-        reason += f" and {chosen.step_factor:.2f} times the steps" * bool(period) + f", against {whole_s} in one group"
+        whole = f", against {format_seconds(model.predict((tuple(speeds),)).seconds)} in one group"
+        reason += f" and up to {chosen.step_factor:.2f} times the steps" * bool(period) + whole
     return GroupingDecision(
         grouping=Grouping.of(groups, generation=present.grouping.generation + 1, period=period),
         reason=reason,

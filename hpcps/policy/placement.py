@@ -58,8 +58,7 @@ def choose_roles(ranks: Sequence[RankFacts], config: RunConfig, *, holders: Sequ
         replicas = config.checkpoint.replicas
         order = _by_preference(ranks, worker_hosts, replicas=replicas, holders=holders)
         servers = _named_workers_last(order, ranks, worker_hosts)[: config.server_num]
-        spread = "hosts for replicas, then " if replicas else ""
-        how = f"hosts without a GPU first, then {spread}most memory, then lowest rank"
+        how = "by GPUs, replicas and memory" if replicas else "by GPUs and memory"
         if any(each.gpus for each in ranks) and _spare_ranks(ranks).issuperset(servers):
             how = "ranks that no GPU needs"
         if any(each.component for each in ranks) and not any(ranks[rank].component for rank in servers):

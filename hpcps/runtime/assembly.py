@@ -269,14 +269,12 @@ def _join_supervisor(
 
     if rank == first:
         link.send(job)
-    is_server = context.roles.is_server(rank)
     link.end_job = partial(end_job, context.process)
     link.join(
         Member(
             channel=context.channel,
             job=job,
-            role="server" if is_server else "worker",
-            index=(context.roles.servers if is_server else context.roles.workers).index(rank),
+            role="server" if context.roles.is_server(rank) else "worker",
             waits_for=waits_for,
             checkpoint_dir=checkpoint_dir,
             on_supervisor_lost=on_supervisor_lost,
@@ -307,6 +305,4 @@ def _gpu_index(world: World, roles: Roles) -> int | None:
         own = spare[servers.index(world.rank)]
         return facts.gpus.index(own) if own and spare.count(own) == 1 else None
     own = taken[workers.index(world.rank)]
-    if own and taken.count(own) > 1:
-        logger.info("%d workers share GPU %s of %s", taken.count(own), own, facts.host)
     return facts.gpus.index(own) if own else 0

@@ -9,7 +9,6 @@ import importlib.metadata
 import logging
 import os
 import platform
-import socket
 import time
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -57,15 +56,9 @@ from hpcps.runtime.process import Aborter, ProcessState
 from hpcps.runtime.start_settings import SCRIPT, follow_hosts, locate_endpoints, with_absolute_paths
 from hpcps.telemetry.displays import open_displays
 from hpcps.telemetry.event_log import EventLog
-from hpcps.telemetry.logs import archive_previous_run, open_logs, run_dir
+from hpcps.telemetry.logs import DETAIL, archive_previous_run, open_logs, run_dir
 from hpcps.transport.script_world import show_workers
-from hpcps.transport.world import (
-    World,
-    gather_texts,
-    open_world,
-    show_all_ranks,
-    synchronize_finalize,
-)
+from hpcps.transport.world import World, gather_texts, open_world, show_all_ranks, synchronize_finalize
 
 __all__ = ["place_roles", "return_to_script", "start"]
 
@@ -208,7 +201,7 @@ def _connect(process: ProcessState, world: World, config: RunConfig) -> RankCont
     _check_descriptors(world, first_server=first)
     directory = run_dir(config.log.dir, world_size=world.size)
     archive_previous_run(directory, rank=rank, world_size=world.size)
-    open_logs(directory, rank=rank, world_size=world.size, host=hosts[rank], role=role, level=config.log.level)
+    open_logs(directory, rank=rank, is_first=rank == first, level=config.log.level)
     displays = open_displays(config.log, is_alone=False, restarts=_is_restart()) if rank == first else []
     find_supervisor(process, world, config, first=first)
     show_workers(world.control, roles.workers)
@@ -224,13 +217,11 @@ def _connect(process: ProcessState, world: World, config: RunConfig) -> RankCont
     process.aborter = Aborter(rank, channel.abort)
     events = _open_events(directory, config, rank=rank, role=role, hosts=hosts, began_s=world.ranks[0].began_s)
     progress = ProgressMeter(config, events, displays=displays)
-    where = "one host" if len(set(hosts)) == 1 else f"{len(set(hosts))} hosts"
-    logger.info(
-        "%d ranks on %s; workers: %d; %s; %s", world.size, where, len(roles.workers), decision.reason, world.library
-    )
-    logger.info("links to the first server: %s", "; ".join(map(str, channel.links)))
-    if config.sync_mode != "sync" and not config.heterogeneous:
-        logger.info("local batch sizes are equal, so the slowest worker limits throughput; see --heterogeneous")
+    where = counted(len(set(hosts)), "host")
+    logger.info("%d ranks on %s; workers: %d; %s", world.size, where, len(roles.workers), decision.reason)
+    logger.log(DETAIL, "%s; links to the first server: %s", world.library, "; ".join(map(str, channel.links)))
+    if not config.heterogeneous and len(roles.workers) > 1:
+        logger.info("local batch sizes are equal; --heterogeneous balances them")
     if rank == first:
         network = NetworkEvent(links=channel.links, hosts=hosts)
         events.write(network)
@@ -262,13 +253,13 @@ def _check_descriptors(world: World, *, first_server: int) -> None:
 
 def _start_single_process(process: ProcessState, config: RunConfig) -> Job:
     """Start a job whose only process is both server and worker."""
-    process.hosts = (socket.gethostname(),)
+    process.hosts = (platform.node(),)
     roles = Roles(servers=(0,), workers=(0,))
     Emulation(config).check(roles)
     directory = run_dir(config.log.dir or (DEFAULT_DIR if config.log.trace_at else ""), world_size=1)
     displays = open_displays(config.log, is_alone=True, restarts=_is_restart())
     archive_previous_run(directory, rank=0, world_size=1)
-    open_logs(directory, rank=0, world_size=1, host=platform.node(), role="server and worker", level=config.log.level)
+    open_logs(directory, rank=0, is_first=True, level=config.log.level)
     num_tasks = sum(part.num_tasks for part in components(os.environ))
     if num_tasks > 1 and launcher_hint(os.environ) is None:
         logger.warning("only one process trains, but the Slurm job has %d tasks; use srun or hpcps launch", num_tasks)
@@ -306,7 +297,7 @@ def _set_threads(world: World) -> None:
     kernels.set_num_threads(threads.number)
     torch_defaults = {num_cores, len(facts.cpus), os.cpu_count() or 1}  # any other count is the script's choice
     in_torch = use_threads(threads.number, torch_defaults)
-    logger.info("CPU threads: %d for hpcps, %d for torch (%s)", threads.number, in_torch, threads.reason)
+    logger.log(DETAIL, "CPU threads: %d for hpcps, %d for torch (%s)", threads.number, in_torch, threads.reason)
     problem = binding_warning(os.environ, ranks=[facts.cpus, *others], num_cpus=os.cpu_count() or 1)
     if problem and world.rank == 0:
         logger.warning("on %s %s", facts.host, problem)

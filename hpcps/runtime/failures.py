@@ -16,17 +16,18 @@ import time
 import traceback
 from collections.abc import Callable, Iterator
 from functools import partial
-from types import TracebackType
-from typing import NoReturn, TypeGuard
+from typing import NoReturn
 
 from hpcps.comm.channel import Channel
 from hpcps.core.patching import patch
-from hpcps.errors import ConfigError, HpcpsError, LaunchError
+from hpcps.errors import ChannelError, ConfigError, HpcpsError, LaunchError, ProtocolError
 from hpcps.launch.environment import kill_launcher, launched_rank, launcher_hint, notify_launcher
 from hpcps.launch.sockets import call_after
 from hpcps.runtime.interpreter import exit_code, finish_script, flush_files
 from hpcps.runtime.process import Aborter, ProcessState
+from hpcps.runtime.supervisor_link import LIBRARIES
 from hpcps.runtime.supervisor_protocol import FAILED, GRACE_S, LOST
+from hpcps.telemetry.logs import DETAIL
 from hpcps.transport.script_world import finalize, finalize_if_manual, is_manual
 from hpcps.transport.world import abort_world, load_library
 
@@ -74,8 +75,8 @@ def abort_on_error(process: ProcessState) -> Iterator[None]:
             process.aborter = None
     except BaseException as error:
         abort_with_error(process, error)
-        if _is_startup_error(error, process):
-            raise SystemExit(f"hpcps: {error}") from None
+        if refusal := _refusal(error, process):
+            raise SystemExit(f"hpcps: {refusal}") from None
         raise
     if clean_exit is not None:
         raise clean_exit
@@ -121,17 +122,17 @@ def abort_with_error(process: ProcessState, error: BaseException) -> None:
         process.aborter = None
         return
     if _is_startup_error(error, process):
-        _abort_startup(aborter, error)
-    code = exit_code(error)
-    report = "".join(traceback.format_exception(error))
-    lines = "".join(f"[rank {aborter.rank}] {line}\n" for line in report.rstrip().split("\n"))
+        _abort_startup(process, aborter, error)
+    code = exit_code(error) or FAILED
+    report = "".join(traceback.format_exception(error)).rstrip()
+    logger.log(DETAIL, "this rank ends the job with code %d: %s", code, report)
+    refusal = _refusal(error, process)
     is_stopping = process.link.stop is not None
-    if not (is_stopping and isinstance(error, SystemExit | KeyboardInterrupt)):  # the supervisor has said why
-        sys.stdout.flush()
-        sys.stderr.write(lines)
+    is_said = is_stopping and isinstance(error, SystemExit | KeyboardInterrupt)  # by the supervisor
+    sys.stdout.flush()
+    if not (is_said or (refusal and process.link.refuse(f"[rank {aborter.rank}] {refusal}"))):
+        sys.stderr.write("".join(f"[rank {aborter.rank}] {line}\n" for line in (refusal or report).split("\n")))
         sys.stderr.flush()
-        logger.error("this rank ends the job with code %d: %r", code, error)
-    code = code or FAILED
     try:
         if process.job is not None or not process.has_joined:  # a server runs no script
             # A thread or an exit handler may wait for ranks that wait for this one.
@@ -221,13 +222,9 @@ def _abort(process: ProcessState, code: int) -> None:
         process.aborter.abort(code)
 
 
-def _on_uncaught(
-    process: ProcessState, kind: type[BaseException], error: BaseException, trace: TracebackType | None
-) -> None:
-    if process.aborter is None:
-        sys.__excepthook__(kind, error, trace)
-    else:
-        abort_with_error(process, error)
+def _on_uncaught(process: ProcessState, kind: type[BaseException], error: BaseException, _trace: object) -> None:
+    abort_with_error(process, error)
+    sys.__excepthook__(kind, error, error.__traceback__)  # there are no ranks to end
 
 
 def _on_exit(process: ProcessState) -> None:
@@ -244,13 +241,25 @@ def _on_exit(process: ProcessState) -> None:
         finalize_if_manual()
 
 
-def _is_startup_error(error: BaseException, process: ProcessState) -> TypeGuard[HpcpsError]:
-    """True for an error in the settings or the launch, for which a traceback would not help."""
+def _is_startup_error(error: BaseException, process: ProcessState) -> bool:
+    """True for an error in the settings or the launch, which no line of the script has caused."""
     return isinstance(error, ConfigError | LaunchError) and not process.has_joined
 
 
-def _abort_startup(aborter: Aborter, error: HpcpsError) -> None:
+def _refusal(error: BaseException, process: ProcessState) -> str:
+    """The message of an error that names its remedy, after the script's line; empty if it needs a traceback."""
+    if not isinstance(error, HpcpsError) or isinstance(error, ChannelError | ProtocolError):
+        return ""
+    frames = traceback.extract_tb(error.__traceback__)
+    places = [f"{at.filename}:{at.lineno}: " for at in frames if not at.filename.startswith((*LIBRARIES, "<"))]
+    return str(error) if _is_startup_error(error, process) else f"{''.join(places[-1:])}{type(error).__name__}: {error}"
+
+
+def _abort_startup(process: ProcessState, aborter: Aborter, error: BaseException) -> None:
     """End a job that cannot start. All ranks usually hit the same error, so rank 0 reports it while the others wait."""
+    code = _MISUSED if isinstance(error, ConfigError) else FAILED
+    if process.link.refuse(str(error)):
+        _abort(process, code)
     hint = launcher_hint(os.environ)
     rank = aborter.rank or (0 if hint is None else hint.rank or 0)  # in MPI worlds of one, every process is rank 0
     if not rank:
@@ -261,7 +270,7 @@ def _abort_startup(aborter: Aborter, error: HpcpsError) -> None:
     if rank:
         time.sleep(_RANK_0_GRACE_S)
         os.write(2, f"hpcps: rank {rank}: {error}\n".encode())
-    aborter.abort(_MISUSED if isinstance(error, ConfigError) else FAILED)
+    aborter.abort(code)
 
 
 def _abort_outside_job(code: int) -> None:
@@ -269,8 +278,7 @@ def _abort_outside_job(code: int) -> None:
 
     srun may leave the others in ``MPI_Init`` forever unless the abort goes through MPI.
     """
-    hint = launcher_hint(os.environ)
-    if hint is not None and hint.launcher == "srun":
+    if (hint := launcher_hint(os.environ)) is not None and hint.launcher == "srun":
         abort_world(code)
     _exit_now(code)
 

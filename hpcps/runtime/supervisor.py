@@ -199,6 +199,9 @@ class Supervisor:
         self.code = self.code or status.code
         self.has_trained |= status.num_steps > 0
         self.checkpoint_dir = os.fsdecode(status.checkpoint_dir) or self.checkpoint_dir
+        if status.refusal:
+            self._say(status.refusal)
+            self._say = lambda text: None  # all else repeats it, or follows from it
         if status.position is not None:
             peer.send(Poll())
             if status.role:
@@ -228,6 +231,8 @@ class Supervisor:
         if rank is None:
             live = (peer for peer in self._peers if not peer.has_exited and peer.heard_s > self._now_s - _HANG_POLL_S)
             rank = min((peer.status.rank for peer in live), default=-1)
+        if any(peer.status.refusal for peer in self._peers):  # end the launcher instead: MPI_Abort prints banners
+            delay_s, launcher_s = LAUNCHER_S, _OUTPUT_S
         self.code = code
         self.abort = Abort(code, rank, delay_s)
         self._overdue_s = self._now_s + (self._exit.limit_s if launcher_s is None else launcher_s)

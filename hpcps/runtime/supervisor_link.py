@@ -53,7 +53,7 @@ from hpcps.runtime.supervisor_protocol import (
 if TYPE_CHECKING:
     from hpcps.comm.channel import Channel
 
-__all__ = ["Member", "SupervisorLink", "read_position"]
+__all__ = ["LIBRARIES", "Member", "SupervisorLink", "read_position"]
 
 logger = logging.getLogger(__name__)
 
@@ -63,7 +63,7 @@ _STUCK_S = 5.0
 _POLL_S = 0.05
 _MAX_THREADS, _MAX_FRAMES = 50, 40
 """Limits on the stacks that a rank reports."""
-_LIBRARIES = (str(Path(__file__).parents[1]), *(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")))
+LIBRARIES = (str(Path(__file__).parents[1]), *(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -71,7 +71,6 @@ class Member:
     """A rank's part in a job.
 
     Args:
-        index: among the ranks of its role.
         waits_for: returns what the rank waits for from other ranks; empty: nothing.
         on_supervisor_lost: names the supervisor, if this is the rank to do so.
     """
@@ -79,7 +78,6 @@ class Member:
     channel: Channel
     job: JobStart
     role: Literal["server", "worker"]
-    index: int
     waits_for: Callable[[], str]
     checkpoint_dir: Callable[[], str]
     on_supervisor_lost: Callable[[], None]
@@ -160,7 +158,7 @@ class SupervisorLink:
                 self._connection.limit_silence(member.job.heartbeat_timeout_s)
             self._member = member
             stage = Stage.SERVING if is_server else Stage.RUNNING
-            self._report(stage=stage, rank=member.channel.rank, role=member.role, index=member.index)
+            self._report(stage=stage, rank=member.channel.rank, role=member.role)
 
     def close_job(self, channel: Channel) -> None:
         """Close the channel, unless the supervisor finds that this stalls: the script may have to save results."""
@@ -180,11 +178,19 @@ class SupervisorLink:
         if self.is_connected:  # a short script ends before the connection is made
             self._report(stage=Stage.ENDED, code=code)
 
+    def refuse(self, text: str) -> bool:
+        """Have ``hpcps launch`` print a refusal, and end the job without MPI's banners; False if it cannot."""
+        if self.is_launched and self.is_connected:
+            self._report(refusal=_printable(text))
+        return bool(self._status.refusal)
+
     def announce_abort(self, code: int) -> None:
         """Report that this rank ends the job, and wait until the others know that no rank is lost."""
         self._report(stage=Stage.ABORTING, code=code)
         if self._connection is not None:
             self._is_aborted.wait(CONNECT_S)
+        if self._status.refusal:
+            time.sleep(LAUNCHER_S)  # hpcps launch ends the launcher before that
 
     def _enter(self, stage: Stage, **changes: Any) -> None:
         with self._lock:
@@ -380,7 +386,7 @@ def read_position(*, waits_for: str, is_server: bool) -> Position:
     }
     frames.clear()  # it holds this frame: the cycle would keep the other frames' tensors until a garbage collection
     script = next(iter(stacks.values()))
-    own = next((frame for frame in script if not frame.filename.startswith((*_LIBRARIES, "<"))), script[0])
+    own = next((frame for frame in script if not frame.filename.startswith((*LIBRARIES, "<"))), script[0])
     used = resource.getrusage(resource.RUSAGE_SELF)
     return Position(
         waits_for=_printable(waits_for),

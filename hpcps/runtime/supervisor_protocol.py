@@ -80,16 +80,16 @@ class Status(msgspec.Struct, tag=True, frozen=True, omit_defaults=True):
 
     Attributes:
         role: empty while the rank is in no job.
-        index: among the ranks of its role.
         code: the exit code of its script, or of its abort.
+        refusal: why it refuses to go on; ``hpcps launch`` prints that once for all ranks.
     """
 
     rank: int = 0
     host: str = ""
     stage: Stage = Stage.RUNNING
     code: int = 0
+    refusal: str = ""
     role: Literal["", "server", "worker"] = ""
-    index: int = 0
     num_steps: int = 0
     checkpoint_dir: bytes = b""
     position: Position | None = None
@@ -97,8 +97,7 @@ class Status(msgspec.Struct, tag=True, frozen=True, omit_defaults=True):
     @property
     def name(self) -> str:
         """The rank in messages."""
-        place = f"rank {self.rank} on {self.host}"
-        return f"{self.role} {self.index} ({place})" if self.role else place
+        return f"{self.role} rank {self.rank} on {self.host}".lstrip()
 
 
 class JobStart(msgspec.Struct, tag=True, frozen=True):

@@ -14,6 +14,7 @@ import re
 import select
 import subprocess
 import sys
+import time
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -54,14 +55,18 @@ class Console:
     Args:
         is_live: draw a live line whenever stderr is a terminal.
         is_relayed: `relay` reads stderr, so plain lines also carry their fields.
+        plain_s: the least time between plain lines that are not relayed. The last one is always printed.
     """
 
-    def __init__(self, *, is_live: bool = False, is_relayed: bool = False) -> None:
+    def __init__(self, *, is_live: bool = False, is_relayed: bool = False, plain_s: float = 0.0) -> None:
+        self._plain_s = plain_s
+        self._due_s = 0.0
         self._is_live = is_live
         self._is_relayed = is_relayed
         self._row = 0
         """Row of the live line, from 1; 0: there is none."""
         self._last: ProgressLine | None = None
+        """The latest line, until it is printed as a plain line."""
         self._progress: ProgressEvent | None = None
 
     def show(self, progress: ProgressEvent, diagnosis: Diagnosis | None) -> None:
@@ -73,7 +78,8 @@ class Console:
         self._last = line
         columns, row = os.get_terminal_size(sys.stderr.fileno()) if self._is_live and is_terminal() else (0, 0)
         if row < _MIN_ROWS:
-            self._print()
+            if self._row or self._is_relayed or time.monotonic() >= self._due_s:
+                self.close()
             return
         if row != self._row:
             _write(f"{_FREE_ROW}{_SAVE}\x1b[1;{row - 1}r{_RESTORE}")
@@ -83,16 +89,16 @@ class Console:
         _write(f"{_SAVE}\x1b[{row}H{fitted(line, columns - 1, marks=marks)}\x1b[K{_RESTORE}")
 
     def close(self) -> None:
-        if self._row:
-            self._print()
-
-    def _print(self) -> None:
+        """Print the latest line as a plain line, in place of any live line."""
+        if self._last is None:
+            return
         if self._row:
             _write(f"{_SAVE}\x1b[r\x1b[{self._row}H\x1b[K{_RESTORE}")
             self._row = 0
-            atexit.unregister(self.close)
         fields = _SEPARATOR + msgspec.json.encode(self._last).decode() if self._is_relayed else ""
         _write(f"hpcps: {self._last}{fields}\n")
+        self._last = None
+        self._due_s = time.monotonic() + self._plain_s
 
 
 def _write(text: str) -> None:

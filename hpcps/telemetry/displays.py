@@ -47,7 +47,7 @@ def open_displays(config: LogConfig, *, is_alone: bool, restarts: bool = False) 
         LaunchError: a library is missing, a directory is not writable, or a port is in use.
     """
     is_relayed = RELAY_VARIABLE in os.environ and not is_terminal()
-    displays: list[Display] = [Console(is_live=is_alone and is_terminal(), is_relayed=is_relayed)]
+    displays: list[Display] = [Console(is_live=is_alone, is_relayed=is_relayed, plain_s=30 * config.progress_s)]
     for kind, place in ((TensorBoard, config.tensorboard), (Prometheus, config.prometheus)):
         try:
             displays += [kind(place)] if place else []

@@ -1,4 +1,4 @@
-"""Per-rank logging. Each rank has a log file; the console shows rank 0 from INFO and all ranks from WARNING."""
+"""Each rank has a log file; the console shows the first server from INFO, others from WARNING."""
 
 from __future__ import annotations
 
@@ -19,9 +19,10 @@ from typing import IO
 from hpcps.core.config import DEFAULT_DIR
 from hpcps.errors import LaunchError
 
-__all__ = ["open_file", "open_logs", "run_dir", "archive_previous_run"]
+__all__ = ["DETAIL", "open_file", "open_logs", "run_dir", "archive_previous_run"]
 
-_FORMAT = "%(asctime)s %(levelname).1s %(place)s %(name)s: %(message)s"
+DETAIL = logging.INFO - 5
+"""The level of lines that the rank's file has, but not the console."""
 
 
 def run_dir(setting: str, *, world_size: int) -> Path | None:
@@ -99,29 +100,27 @@ def open_file(path: Path) -> IO[str]:
     return os.fdopen(descriptor, "a", buffering=1)
 
 
-def open_logs(folder: Path | None, *, rank: int, world_size: int, host: str, role: str, level: str) -> None:
+def open_logs(folder: Path | None, *, rank: int, is_first: bool, level: str) -> None:
     """Set up the ``hpcps`` logger of this rank. A second call replaces the first.
 
     Args:
         folder: directory of ``rank-NNN.log``; None: no file.
         rank: world rank.
-        world_size: number of ranks.
-        host: host name.
-        role: server or worker.
-        level: console level of rank 0.
+        is_first: this rank is the first server, which logs the job's decisions.
+        level: console level of the first server.
     """
-    place = f"r{rank:03d}/{world_size:03d} {host} {role}"
     logger = logging.getLogger("hpcps")
     for handler in list(logger.handlers):
         logger.removeHandler(handler)
         handler.close()
-    console = logging.StreamHandler(sys.stderr)
-    console.setLevel(level.upper() if rank == 0 else logging.WARNING)
-    handlers: list[logging.Handler] = [console]
+    logging.addLevelName(DETAIL, "DETAIL")
+    form = f"%(asctime)s %(levelname).1s hpcps rank {rank} on {socket.gethostname()}: %(message)s"
+    handlers: list[logging.Handler] = [logging.StreamHandler(sys.stderr)]
+    handlers[0].setLevel(level.upper() if is_first else logging.WARNING)
     if folder is not None:
         handlers.append(logging.StreamHandler(open_file(folder / f"rank-{rank:03d}.log")))
     for handler in handlers:
-        handler.setFormatter(logging.Formatter(_FORMAT, "%H:%M:%S", defaults={"place": place}))
+        handler.setFormatter(logging.Formatter(form, "%H:%M:%S"))
         logger.addHandler(handler)
-    logger.setLevel(logging.DEBUG if level == "debug" else logging.INFO)
+    logger.setLevel(logging.DEBUG if level == "debug" else DETAIL)
     logger.propagate = False

@@ -48,12 +48,12 @@ def test_exception_shows_its_traceback_and_ends_all(run_mpi: RunMpi, place: str,
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("by", "rank", "name"), [("launch", 0, "server 0"), ("mpirun", 0, "server 0"), ("mpirun", 2, "worker 1")]
+    ("by", "rank", "name"), [("launch", 0, "server"), ("mpirun", 0, "server"), ("mpirun", 2, "worker")]
 )
 def test_a_killed_rank_is_named(run_mpi: RunMpi, by: str, rank: int, name: str) -> None:
     job = getattr(run_mpi, by)(3, SCRIPT, "killed", str(rank))
     expect_end(job)
-    gone = f"{name} (rank {rank} on {socket.gethostname()}) was lost (killed, or its host failed); the job ends"
+    gone = f"{name} rank {rank} on {socket.gethostname()} was lost (killed, or its host failed); the job ends"
     assert gone in job.output
     if by == "launch":
         assert job.rc == 128 + signal.SIGKILL and "hpcps launch: a rank was ended by SIGKILL" in job.output, job.output
@@ -63,7 +63,7 @@ def test_a_killed_rank_is_named(run_mpi: RunMpi, by: str, rank: int, name: str) 
 def test_a_hang_ends_with_the_location_of_each_rank(run_mpi: RunMpi) -> None:
     job = run_mpi.launch(3, "--set", "comm.deadline_s=12", SCRIPT, "hangs", "1")
     assert job.rc != 0 and job.wait_until_gone(GONE_S) == []
-    reported = r"worker 1 \(rank 2 on \S+\) has waited \d+ s for .*; worker 0 \(.*\) is at \S*failing.py:\d+ in fail"
+    reported = r"worker rank 2 on \S+ has waited \d+ s for .*; worker rank 1 on \S+ is at \S*failing.py:\d+ in fail"
     assert re.search(reported, job.output), job.output
     assert "cannot continue: no rank has made progress for" in job.output
 
@@ -119,6 +119,7 @@ def test_datasets_that_differ_are_refused_by_rank(run_mpi: RunMpi) -> None:
         r" (4000|4001) and 20; build the same dataset on every worker, from one seed",
         job.output,
     ), job.output
+    assert job.output.count("DataError") == 1 and not re.search("Traceback|MPI_A|\0", job.output), job.output
 
 
 @pytest.mark.slow

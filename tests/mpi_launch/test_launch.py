@@ -134,7 +134,7 @@ def test_typo_is_refused_before_anything_starts(run_mpi: RunMpi) -> None:
 def test_speeds_that_do_not_fit_the_workers_end_every_rank(run_mpi: RunMpi) -> None:
     job = run_mpi.launch(3, "--emulate-speeds", "3:2:1", DIGITS)
     assert job.rc != 0
-    assert "hpcps: cannot emulate speeds 3:2:1: got 3, need 2, one per worker" in job.output
+    assert "hpcps launch: cannot emulate speeds 3:2:1: got 3, need 2, one per worker" in job.output
     assert job.wait_until_gone(10.0) == []
 
 

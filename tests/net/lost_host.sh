@@ -20,4 +20,4 @@ lost_s=$SECONDS rc=0
 wait "$run" || rc=$?
 took_s=$((SECONDS - lost_s))
 echo "ended after $took_s s with exit code $rc"
-grep -a "worker 1 (rank 2 on hpcps-3) was lost" "$HPCPS_TEST_DIR/output" && [ "$rc" != 0 ] && [ "$took_s" -le 20 ]
+grep -a "worker rank 2 on hpcps-3 was lost" "$HPCPS_TEST_DIR/output" && [ "$rc" != 0 ] && [ "$took_s" -le 20 ]

@@ -53,7 +53,7 @@ ip -n hpcps-2 link set eth0 down
 rc=0
 wait "$run" || rc=$?
 [[ $rc != 0 && $rc != 124 ]] || fail "the job that lost a node must fail by itself, but its exit code is $rc"
-grep -a "on hpcps-2) was lost .*resumes from the in-memory checkpoint" "$log" || fail "the job did not say how to resume"
+grep -a "on hpcps-2 was lost .*resumes from the in-memory checkpoint" "$log" || fail "the job did not say how to resume"
 "$here/netns.sh" lose hpcps-2
 ! compgen -G "$saved/step-*" || fail "there is a checkpoint on disk, so the restart would prove nothing"
 name=$(in_memory hpcps-3 | grep index.json | tail -n 1) || fail "the in-memory checkpoint did not outlive the job"

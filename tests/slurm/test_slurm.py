@@ -240,7 +240,7 @@ def test_a_lost_node_is_named_and_the_job_resumes(slurm: Slurm) -> None:
     (slurm.run.folder / "hurry").touch()
     assert slurm.wait(job) == "COMPLETED", slurm.output(job)
     output = slurm.output(job)
-    assert "on slurm-5) was lost" in output and "the job was lost and requeued" in output
+    assert "on slurm-5 was lost" in output and "the job was lost and requeued" in output
     assert "hpcps: resuming from" in output and slurm.leaves_nothing(job), output
     start_node("slurm-5")
 
@@ -253,7 +253,7 @@ def test_a_lost_rank_is_named_and_the_job_resumes(slurm: Slurm) -> None:
     (slurm.run.folder / "hurry").touch()
     assert slurm.wait(job) == "COMPLETED", slurm.output(job)
     output = slurm.output(job)
-    assert re.search(r"\) was lost \(killed|srun: error: slurm-\d: task \d: Killed", output), output
+    assert re.search(r" was lost \(killed|srun: error: slurm-\d: task \d: Killed", output), output
     assert "the job was lost and requeued" in output
     assert "hpcps: resuming from" in output and slurm.leaves_nothing(job)
 

@@ -282,9 +282,9 @@ class FileBatches:
         for column, what in enumerate(("files", "lanes, buffer_rows or shuffle")):
             if (others := np.flatnonzero(rows[:, column] != rows[0, column])).size:
                 raise DataError(
-                    f"cannot distribute a FileDataset: worker {others[0]} has other {what} than worker 0, so samples"
-                    " would be dropped; pass all files, in the same order and with the same arguments, on every worker:"
-                    " each reads only its part"
+                    f"cannot distribute a FileDataset: rank {self._loop.client.roles.workers[others[0]]} has other"
+                    f" {what} than the first worker, so samples would be dropped; pass all files, in the same order and"
+                    " with the same arguments, on every worker: each reads only its part"
                 )
         if not rows[:, 2].all():
             index.count(self._count_together)

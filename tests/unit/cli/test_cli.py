@@ -250,7 +250,7 @@ def mpirun(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     path.parent.mkdir()
     path.write_text(
         "#!/bin/sh\nif [ \"$1\" = --version ]; then echo 'mpirun (Open MPI) 5.0.11'; exit; fi\n"
-        'for last; do :; done\nexec sh -c "$last"\n'
+        'echo "$*" >>"$0.calls"\nfor last; do :; done\nexec sh -c "$last"\n'
     )
     path.chmod(0o755)
     monkeypatch.setenv("PATH", f"{path.parent}:{os.environ['PATH']}")
@@ -402,10 +402,10 @@ def test_a_script_that_fails_twice_alike_is_not_started_again(
     reported = capsys.readouterr().err
     assert reported.count("; restarting it") == 1
     assert "the script failed again without a new checkpoint" in reported
-    first, second = (line for line in reported.splitlines() if "mpirun" in line and "train.py" in line)
+    first, second = Path(f"{mpirun}.calls").read_text().splitlines()
     assert second.split("--time-limit=")[-2].startswith(("59s", "60s"))
-    assert first.endswith("'exit 2 --time-limit=7'")
-    assert second.endswith("'exit 2 --time-limit=7'")
+    assert first.endswith(" exit 2 --time-limit=7")
+    assert second.endswith(" exit 2 --time-limit=7")
 
 
 @pytest.mark.slow
@@ -490,3 +490,12 @@ def test_a_broken_pipe_of_a_script_is_its_own(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr("hpcps.cli.run.main", fail)
     with pytest.raises(BrokenPipeError):
         main(["run", "train.py"])
+
+
+@pytest.mark.parametrize(("free_bytes", "code"), [(0, 0), (1 << 30, 1), (1 << 32, 0)])
+def test_more_ranks_than_the_memory_holds_are_refused(
+    mpirun: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], free_bytes: int, code: int
+) -> None:
+    monkeypatch.setattr("hpcps.cli.launch_command.free_memory", lambda: free_bytes)
+    assert main(["launch", "--dry-run", "--worker-num", "19", "train.py"]) == code
+    assert ("cannot start 20 ranks on this host" in capsys.readouterr().err) == bool(code)

@@ -94,7 +94,7 @@ def words(servers, workers, *more):
 
 def command_of(arguments, environ):
     request, _ = read_launch_request(launch.make_parser(), arguments, environ)
-    return job_command(launch_command.check_endpoints(request, environ), environ, explains=False)
+    return job_command(launch_command.check_endpoints(request, environ), environ)
 
 
 @pytest.mark.parametrize("kind", ["openmpi5", "mpich"])

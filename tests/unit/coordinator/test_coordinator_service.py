@@ -8,7 +8,7 @@ import pytest
 
 from hpcps.coordinator.service import CoordinatorService
 from hpcps.core.config import RunConfig
-from hpcps.core.events import SharesEvent
+from hpcps.core.events import ExchangeEvent, OptimizerEvent, PathEvent, SharesEvent
 from hpcps.core.layout import Roles, Route, Shard
 from hpcps.errors import ProtocolError
 from hpcps.protocol.control import Done, DrainTo, Move, Moved, Register, RouteChange, ServerFacts
@@ -120,10 +120,26 @@ def test_messages_for_other_services_are_refused() -> None:
         Bench().coordination.on_message(message)
 
 
-def test_the_last_logged_batch_sizes_say_where_later_ones_are(caplog: pytest.LogCaptureFixture) -> None:
+def test_real_changes_of_batch_sizes_are_logged_at_a_limited_rate(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
     service = Bench().coordination
+    decisions = [(0, 8, "equal"), (1, 9, "first"), (2, 9, "kept"), (3, 10, "soon"), (4, 11, "latest"), (40, 11, "kept")]
+    decisions += [(41, 12, "undone"), (42, 11, "back"), (80, 11, "kept"), (81, 8, "equal again"), (82, 13, "final")]
     with caplog.at_level("INFO", "hpcps"):
-        for step, reason in enumerate(["warm-up: first", "warm-up: second", "measured", "slower"]):
-            service._report(SharesEvent(step=step, workers=(3, 4), counts=(8 + step, 8 - step), reason=reason))
-    reasons = [message.partition(": ")[2] for message in caplog.messages]
-    assert reasons == ["warm-up: first", "measured; later changes appear only in hpcps report"]
+        for now_s, size, reason in decisions:
+            monkeypatch.setattr("hpcps.coordinator.service.time", SimpleNamespace(monotonic=lambda at=now_s: at))
+            service._report(SharesEvent(step=now_s, workers=(3, 4), counts=(size, 16 - size), reason=reason))
+            service._show_progress(is_last=reason == "final")
+    assert [message.partition(": ")[2] for message in caplog.messages] == ["first", "latest", "equal again", "final"]
+
+
+def test_the_console_names_the_path_of_the_gradients_once(caplog: pytest.LogCaptureFixture) -> None:
+    service = Bench().coordination
+    sizes = {"num_nodes": 1, "num_chunks": 1, "chunk_bytes": 8, "link_bytes_per_s": (), "fractions": (1.0,)}
+    exchange = ExchangeEvent(hosts=((3, 4),), push_codecs=(), reply_codec="", predicted_s=0.0, reason="", **sizes)
+    path = PathEvent(what="reduction", chosen="servers", reason="one host")
+    with caplog.at_level("INFO", "hpcps"):
+        for event in (OptimizerEvent(on="workers", reason="one group"), path, exchange, path, exchange):
+            service._report(event)
+    assert caplog.messages == ["gradients are summed within one host, uncompressed"]

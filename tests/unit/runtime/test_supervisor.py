@@ -31,7 +31,7 @@ class Job:
 
     def join(self, rank):
         stage = Stage.RUNNING if rank else Stage.SERVING
-        self.report(rank, role="worker" if rank else "server", index=max(0, rank - 1), stage=stage)
+        self.report(rank, role="worker" if rank else "server", stage=stage)
 
     def report(self, number, **changes):
         peer = self.peers[number]
@@ -50,9 +50,7 @@ class Job:
             self.supervisor.tick(1.0)
 
 
-@pytest.mark.parametrize(
-    ("rank", "name", "aborter"), [(2, "worker 1 (rank 2 on c)", 0), (0, "server 0 (rank 0 on a)", 1)]
-)
+@pytest.mark.parametrize(("rank", "name", "aborter"), [(2, "worker rank 2 on c", 0), (0, "server rank 0 on a", 1)])
 def test_a_dead_rank_is_named_once_and_the_launcher_gets_time_to_end_the_job(rank, name, aborter):
     job = Job()
     job.exit(rank)
@@ -134,11 +132,9 @@ def test_a_hang_is_reported_with_the_location_of_each_rank():
     job = Job()
     job.wait(100, "work", "barrier 3", "")
     assert job.supervisor.abort is None
-    assert (
-        job.said[0] == "worker 0 (rank 1 on b) has waited 10 s for barrier 3; worker 1 (rank 2 on c) is at train.py:2"
-    )
+    assert job.said[0] == "worker rank 1 on b has waited 10 s for barrier 3; worker rank 2 on c is at train.py:2"
     job.wait(30, "work", "barrier 3", "")
-    assert "worker 1 (rank 2 on c):\n  stack 2" in job.said
+    assert "worker rank 2 on c:\n  stack 2" in job.said
     assert job.said[-1].startswith("cannot continue: no rank has made progress for 120 s")
     assert job.supervisor.abort.code == 1
 
@@ -221,3 +217,14 @@ def test_a_script_that_waits_for_the_job_to_close_is_told_to_go_on(goes_on, code
     job.supervisor.receive(job.peers[0], Stop(15, 143, "rank 0 received SIGTERM"))
     job.exit(0)
     assert job.supervisor.is_overdue and job.supervisor.code == code and len(job.said) == 2
+
+
+@pytest.mark.parametrize("stage", [Stage.ABORTING, Stage.ENDED])
+def test_a_refusal_is_said_once_and_the_launcher_is_ended_before_mpi_aborts(stage):
+    job = Job()
+    for rank in (2, 1):
+        job.report(rank, refusal=f"[rank {rank}] cannot train; do this")
+        job.report(rank, stage=stage, code=2)
+    job.wait(2)
+    assert job.said == ["[rank 2] cannot train; do this"]
+    assert job.supervisor.is_overdue and job.supervisor.code == 2 and job.supervisor.abort.delay_s == 3.0

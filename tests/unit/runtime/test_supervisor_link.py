@@ -58,9 +58,7 @@ def joined(thread, monkeypatch, **hooks):
     link.send(JOB)
     hooks = {"waits_for": str, "checkpoint_dir": lambda: "\udcff", "num_steps": int, "is_saving": bool, **hooks}
     channel = SimpleNamespace(rank=0)
-    link.join(
-        Member(channel=channel, job=JOB, role="server", index=0, on_supervisor_lost=lambda: done.put("lost"), **hooks)
-    )
+    link.join(Member(channel=channel, job=JOB, role="server", on_supervisor_lost=lambda: done.put("lost"), **hooks))
     wait_until(lambda: thread.supervisor.open_job, lambda: "the rank did not join")
     return link, done
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import logging
 import math
+import socket
 import stat
 from collections.abc import Iterator
 from pathlib import Path
@@ -16,7 +17,7 @@ from hpcps.core.config import RunConfig
 from hpcps.core.events import RowsEvent, RunEvent, SummaryEvent
 from hpcps.errors import LaunchError
 from hpcps.telemetry.event_log import EventLog
-from hpcps.telemetry.logs import archive_previous_run, open_logs, run_dir
+from hpcps.telemetry.logs import DETAIL, archive_previous_run, open_logs, run_dir
 from hpcps.transport.progress_thread import Backoff
 
 
@@ -50,19 +51,20 @@ def test_the_run_folder_is_private(
         assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.parametrize(("rank", "console"), [(0, ["info", "warning"]), (3, ["warning"])])
-def test_the_console_shows_rank_0_from_info_and_others_from_warning(
+@pytest.mark.parametrize(("rank", "console"), [(3, ["info", "warning"]), (0, ["warning"])])
+def test_the_console_shows_the_first_server_from_info_and_others_from_warning(
     rank: int, console: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str], clean_logger: logging.Logger
 ) -> None:
     for _ in range(2):  # a second call replaces the first
-        open_logs(tmp_path, rank=rank, world_size=8, host="gpu-02", role="server", level="info")
+        open_logs(tmp_path, rank=rank, is_first=rank == 3, level="info")
     for level in ("debug", "info", "warning"):
         getattr(logging.getLogger("hpcps.part"), level)("text %s", level)
+    logging.getLogger("hpcps.part").log(DETAIL, "text detail")
     lines = capsys.readouterr().err.splitlines()
     assert [line.split()[-1] for line in lines] == console
-    assert all(f" r00{rank}/008 gpu-02 server hpcps.part: text " in line for line in lines)
+    assert all(f" hpcps rank {rank} on {socket.gethostname()}: text " in line for line in lines)
     path = tmp_path / f"rank-00{rank}.log"
-    assert [line.split()[-1] for line in path.read_text().splitlines()] == ["info", "warning"]
+    assert [line.split()[-1] for line in path.read_text().splitlines()] == ["info", "warning", "detail"]
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
 
 
@@ -90,7 +92,7 @@ def test_an_earlier_run_is_kept_in_a_folder_of_its_own(tmp_path: Path, clean_log
     for seconds in began_s:
         for rank in (0, 1):
             archive_previous_run(tmp_path, rank=rank, world_size=2)
-            open_logs(tmp_path, rank=rank, world_size=2, host="gpu-02", role="server", level="info")
+            open_logs(tmp_path, rank=rank, is_first=not rank, level="info")
             with EventLog(tmp_path, rank=rank) as events:
                 events.write(began(seconds))
     folders = sorted(path for path in tmp_path.iterdir() if path.is_dir())
@@ -107,7 +109,7 @@ def test_a_link_in_the_folder_is_not_followed(tmp_path: Path, clean_logger: logg
     with pytest.raises(LaunchError, match="cannot write .*events-r000.jsonl'.*remove that path, or choose another"):
         EventLog(tmp_path, rank=0)
     with pytest.raises(LaunchError, match=r"cannot write .*rank-000.log'"):
-        open_logs(tmp_path, rank=0, world_size=1, host="gpu-02", role="worker", level="info")
+        open_logs(tmp_path, rank=0, is_first=True, level="info")
     assert (tmp_path / "precious").read_text() == "mine"
 
 

@@ -8,6 +8,7 @@ import sys
 import urllib.request
 from collections.abc import Sequence
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
@@ -31,7 +32,7 @@ class Made:
 
     def __init__(self, compute_s: Sequence[float], *, step_s: float, **log: str) -> None:
         self.now_s, self._compute_s, self._step_s = 100.0, compute_s, step_s
-        displays = open_displays(LogConfig(**log), is_alone=False)  # type: ignore[arg-type]
+        displays = open_displays(LogConfig(progress_s=1e-9, **log), is_alone=False)  # type: ignore[arg-type]
         self.meter = ProgressMeter(RunConfig(), EventLog(None, rank=0), displays=displays)
         self.progress = Progress(num_epochs=2, epoch_total=1000)
         self.now_s += 60  # the script reads its data
@@ -228,3 +229,15 @@ def test_samples_in_a_first_report_have_no_throughput(capsys: pytest.CaptureFixt
         meter.show(progress, is_async=False)
     (line,) = capsys.readouterr().err.splitlines()
     assert " 16" in line and "samples/s" in line
+
+
+def test_a_file_gets_the_first_line_one_a_minute_and_the_last(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (console,) = open_displays(RunConfig().log, is_alone=False)
+    for now_s in range(0, 100, 2):
+        monkeypatch.setattr("hpcps.telemetry.console.time", SimpleNamespace(monotonic=lambda at=now_s: at))
+        console.show(ProgressEvent(num_samples=1, samples_per_s=1, logged={}, epoch=now_s), None)
+    console.close()
+    console.close()
+    assert [line.split()[2] for line in capsys.readouterr().err.splitlines()] == ["1,", "61,", "99,"]
