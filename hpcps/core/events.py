@@ -152,10 +152,11 @@ class EndEvent(Event, frozen=True, kw_only=True):
 
 
 class NetworkEvent(Event, frozen=True, kw_only=True):
-    """Each host's link to the first server, measured at startup, and the host of each rank."""
+    """Each host's link to the first server, measured at startup, the host of each rank, and each host's CPUs."""
 
     links: tuple[HostLink, ...]
     hosts: tuple[str, ...]
+    num_cpus: dict[str, int] = msgspec.field(default_factory=dict)
 
 
 class ProgressLine(msgspec.Struct, frozen=True, kw_only=True):
@@ -483,7 +484,7 @@ class NotFiniteEvent(Event, frozen=True, kw_only=True):
 
 
 class LoadEvent(Event, frozen=True, kw_only=True):
-    """A server's load in one interval.
+    """A server's load, written every ``log.progress_s`` seconds.
 
     Args:
         server: its index.

@@ -275,7 +275,7 @@ def _of_run(run: RunEvents) -> Scenario:
     seconds = np.maximum(1e-12, [own.compute_s for own in timed])
     fit.update(work[:, :RECENT_STEPS], seconds[:, :RECENT_STEPS], np.full(len(ranks), num_steps))
     stalls_s = find_stalls(*(np.pad(each, [(0, 0), (1, 1)], "reflect") for each in (work, seconds)))[:, 1:-1]
-    busy_s = sum(each.busy_s for each in run.loads)
+    busy_s = sum(each.busy_s for each in run.loads if each.raw_bytes)
     notes = []
     if num_steps + drop_steps < config.capacity.settle_steps + RECENT_STEPS:
         notes.append(f"the run has only {num_steps + drop_steps} steps, so its speeds are uncertain")

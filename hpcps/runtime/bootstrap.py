@@ -10,6 +10,7 @@ import logging
 import os
 import platform
 import time
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -223,7 +224,8 @@ def _connect(process: ProcessState, world: World, config: RunConfig) -> RankCont
     if not config.heterogeneous and len(roles.workers) > 1:
         logger.info("local batch sizes are equal; --heterogeneous balances them")
     if rank == first:
-        network = NetworkEvent(links=channel.links, hosts=hosts)
+        cpus = Counter(host for host, _ in {(each.host, cpu) for each in world.ranks for cpu in each.cpus})
+        network = NetworkEvent(links=channel.links, hosts=hosts, num_cpus=dict(cpus))
         events.write(network)
         progress.evidence.note(network)
     return RankContext(

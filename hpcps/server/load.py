@@ -59,7 +59,8 @@ class LoadMeter:
     Args:
         server: index of the server.
         stats: its counters.
-        interval_steps: versions of its newest shard between two reports, at least 1.
+        interval_steps: versions of its newest shard between two reports.
+        interval_s: the least time between two reports.
         memory: returns the free bytes, 0 if unknown.
         clock: monotonic seconds.
         cpu_clock: CPU seconds of this process.
@@ -71,7 +72,8 @@ class LoadMeter:
     server: int
     stats: ServerStats
     _: KW_ONLY
-    interval_steps: int
+    interval_steps: int = 0
+    interval_s: float = 0.0
     memory: Callable[[], int] = free_memory
     clock: Callable[[], float] = time.monotonic
     cpu_clock: Callable[[], float] = time.process_time
@@ -98,10 +100,10 @@ class LoadMeter:
                 self._begin(version)
             return None
         self._version = min(self._version, version)  # the newest shard may have migrated
-        if version < self._version + self.interval_steps:
+        then, began_s, began_cpu_s = self._began
+        if version < self._version + self.interval_steps or self.clock() < began_s + self.interval_s:
             return None
         now = self.stats
-        then, began_s, began_cpu_s = self._began
         held = sorted(keys)
         load = ServerLoad(
             server=self.server,
@@ -109,9 +111,8 @@ class LoadMeter:
             seconds=self.clock() - began_s,
             busy_s=max(0.0, now.working_s - then.working_s - (now.moving_s - then.moving_s)),
             cpu_s=self.cpu_clock() - began_cpu_s,
-            raw_bytes=max(
-                0, now.raw_bytes - then.raw_bytes
-            ),  # a forwarded push may have arrived in an earlier interval
+            # a forwarded push may have arrived in an earlier interval
+            raw_bytes=max(0, now.raw_bytes - then.raw_bytes),
             keys=held,
             pushes=[max(0, now.pushes[key] - then.pushes[key]) for key in held],
             queue=self.queue,

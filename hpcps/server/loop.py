@@ -85,6 +85,8 @@ class ServerLoop:
         self.stats = ServerStats()
         interval_steps = self.config.routing.interval_steps
         self._meter = LoadMeter(self._index, self.stats, interval_steps=interval_steps, memory=self.memory)
+        # Routing compares equal amounts of work; the event log needs samples even if versions are rare.
+        self._sampler = LoadMeter(self._index, self.stats, interval_s=self.config.log.progress_s, memory=self.memory)
         self._traces = ServerTraces(self.channel, self.events, num_workers=len(self.roles.workers))
         self._context = ServerContext(
             channel=self.channel,
@@ -164,7 +166,8 @@ class ServerLoop:
         events = self.channel.take()
         queue = sum(isinstance(event, Message) for event in events)
         self.stats.queue_max = max(self.stats.queue_max, queue)
-        self._meter.queue = max(self._meter.queue, queue)
+        for meter in (self._meter, self._sampler):
+            meter.queue = max(meter.queue, queue)
         for event in events:
             queue -= isinstance(event, Message)
             if self._parts is not None:
@@ -252,8 +255,10 @@ class ServerLoop:
         if self._parts is None or self.roles.is_single_process:
             return
         shards = self._parts.store.shards
-        if load := self._meter.report(max((held.version for held in shards.values()), default=-1), shards):
-            self.events.write(msgspec.convert(load, LoadEvent, from_attributes=True))
+        version = max((held.version for held in shards.values()), default=-1)
+        if sample := self._sampler.report(max(0, version), ()):  # a server without shards may hold table rows
+            self.events.write(msgspec.convert(sample, LoadEvent, from_attributes=True))
+        if load := self._meter.report(version, shards):
             self._send_to_coordinator(load)
 
     def _finish_if_done(self, coordinator: CoordinatorService) -> None:

@@ -4,22 +4,40 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import numpy as np
 
 from hpcps.core.units import counted, format_seconds
 from hpcps.errors import DataError
+from hpcps.telemetry.diagnosis import REPORTED_FRAC
 from hpcps.telemetry.findings import Diagnosis, WorkerTimes
 from hpcps.telemetry.reader import RunEvents
 from hpcps.telemetry.summary import diagnose
 
-__all__ = ["balances", "compare_throughput", "estimated_gain", "queue_lengths", "step_times"]
+__all__ = ["Check", "balances", "compare_throughput", "gain", "queue_lengths", "step_times"]
 
 _MAX_SERVERS = 4
 """Servers in the text; those with the longest queues."""
 _MEASURED_FRAC = 1 / 3
 """The last steps of a run that count; the others are its warm-up."""
 _MIN_STEPS = 3
+_MAX_STEP_RATIO = 1.25
+"""Of two workers' step times. Two workers that differ by this much would lose a tenth in one group."""
+_MAX_BUSY_FRAC = 0.5
+_CLEAR_GAIN = 1.1
+
+
+class Check(NamedTuple):
+    """The outcome of a check, and its evidence. ``is_met`` is None if the run cannot tell yet."""
+
+    is_met: bool | None
+    text: str
+
+    @property
+    def mark(self) -> str:
+        """The outcome in words."""
+        return {True: "met", False: "not met", None: "unknown"}[self.is_met]
 
 
 def balances(run: RunEvents, diagnosis: Diagnosis) -> bool:
@@ -27,21 +45,33 @@ def balances(run: RunEvents, diagnosis: Diagnosis) -> bool:
     return run.runs[0].config.heterogeneous and all(each.kind != "even" for each in diagnosis.findings)
 
 
-def step_times(diagnosis: Diagnosis) -> str:
-    """Describe how far the workers' times differ. A group's members wait for each other, so compute times tell more."""
+def _is_limited_by(diagnosis: Diagnosis, *kinds: str) -> bool:
+    """The checks take their verdict from the diagnosis, so that they cannot contradict it."""
+    findings = diagnosis.findings
+    return findings[0].kind != "balanced" and any(
+        each.kind in kinds and each.lost_frac >= REPORTED_FRAC for each in findings
+    )
+
+
+def step_times(diagnosis: Diagnosis) -> Check:
+    """Check that the workers' times are close. A group's members wait for each other, so compute times tell more."""
     computes_s = [worker.compute_s for worker in diagnosis.workers]
-    text = f"{_span([worker.step_s for worker in diagnosis.workers])}, of which {_span(computes_s)} is compute"
-    if len(computes_s) == 1:
-        return text
-    return f"{text}; the longest compute time is {max(computes_s) / min(computes_s):.2f} times the shortest"
+    steps_s = [worker.step_s for worker in diagnosis.workers]
+    text = f"workers' step times: {_span(steps_s)}, of which {_span(computes_s)} is compute"
+    if len(computes_s) > 1:
+        text += f"; the longest compute time is {max(computes_s) / min(computes_s):.2f} times the shortest"
+    has_straggler = _is_limited_by(diagnosis, "even", "shares", "memory", "slowest")
+    return Check(max(steps_s) <= _MAX_STEP_RATIO * min(steps_s) and not has_straggler, text)
 
 
 def _span(times_s: Sequence[float]) -> str:
     return " to ".join(dict.fromkeys(format_seconds(pick(times_s)) for pick in (min, max)))
 
 
-def queue_lengths(run: RunEvents, diagnosis: Diagnosis) -> str:
-    """Describe the pushes and row requests that waited at each server."""
+def queue_lengths(run: RunEvents, diagnosis: Diagnosis) -> Check:
+    """Check that the servers keep up with the pushes and row requests."""
+    name = "servers' queue length"
+    is_met = max(diagnosis.busy_frac.values(), default=0.0) <= _MAX_BUSY_FRAC
     ranks = sorted({each.rank for each in run.runs if each.role == "server"} | {each.rank for each in run.servers})
     peaks = {ranks.index(each.rank): each.queue_max for each in run.servers}
     samples: dict[int, list[int]] = {}
@@ -49,10 +79,10 @@ def queue_lengths(run: RunEvents, diagnosis: Diagnosis) -> str:
         samples.setdefault(load.server, []).append(load.queue)
         peaks[load.server] = max(peaks.get(load.server, 0), load.queue)
     if not peaks:
-        return "not reported yet; a server reports every routing.interval_steps updates, and when the job ends"
-    if not (run.loads or any(each.num_pushes for each in run.servers)):
+        return Check(None, f"{name}: not reported yet")
+    if not any(each.num_pushes for events in (run.loads, run.servers) for each in events):
         others = f" (other messages: at most {max(peaks.values())})" if any(peaks.values()) else ""
-        return f"0, because the workers update the dense parameters themselves{others}"
+        return Check(is_met, f"{name}: 0, because the workers update the dense parameters themselves{others}")
     parts = []
     for server in sorted(sorted(peaks, key=lambda server: -peaks[server])[:_MAX_SERVERS]):
         usual = f", usually up to {statistics.median_high(samples[server])}" if server in samples else ""
@@ -60,24 +90,35 @@ def queue_lengths(run: RunEvents, diagnosis: Diagnosis) -> str:
         parts.append(f"server {server} at most {peaks[server]}{usual}{busy}")
     if len(peaks) > _MAX_SERVERS:
         parts.append(f"{len(peaks) - _MAX_SERVERS} more with shorter or equal queues")
-    return "; ".join(parts)
+    return Check(is_met and not _is_limited_by(diagnosis, "server", "groups"), f"{name}: {'; '.join(parts)}")
 
 
-def estimated_gain(run: RunEvents, diagnosis: Diagnosis) -> str:
-    """Describe the throughput over that of equal batches in sync mode, at the communication time of this run."""
-    workers = diagnosis.workers
+def gain(run: RunEvents, diagnosis: Diagnosis, measured: tuple[str, float] | None = None) -> Check:
+    """Check that the throughput is clearly above that of equal batches, unless the workers are too alike for that.
+
+    Args:
+        run: the run.
+        diagnosis: its diagnosis.
+        measured: the description and the samples per second of a run with equal batches. Without one, that throughput
+            is estimated for sync mode, at the communication time of this run.
+    """
+    name = "gain over equal batches"
+    workers, s_star = diagnosis.workers, diagnosis.s_star
+    needed = min(_CLEAR_GAIN, s_star / _CLEAR_GAIN)
     if len(workers) == 1:
-        return "none, with one worker"
+        return Check(True, f"{name}: none, with one worker")
     if not balances(run, diagnosis):
-        return f"none, no work moves; balancing could gain up to {diagnosis.s_star:.2f} times (estimated)"
+        text = f"{name}: none, no work moves; balancing could gain up to {s_star:.2f} times (estimated)"
+        return Check(needed <= 1, text)
     size = statistics.fmean(worker.num_samples for worker in workers)
     step_s = max(_compute_s(run, worker, size) for worker in workers) + min(worker.idle_s for worker in workers)
-    equal_per_s = size * len(workers) / step_s
+    source, equal_per_s = measured or ("estimated from the workers' speeds", size * len(workers) / step_s)
+    ratio = diagnosis.samples_per_s / equal_per_s
+    text = f"{name}: {ratio:.2f} times, {source} ({diagnosis.samples_per_s:,.0f} versus {equal_per_s:,.0f} samples/s)"
+    if s_star < _CLEAR_GAIN:
+        text += "; the workers are about equally fast"
     how = "run hpcps compare" if run.runs[0].config.ddp else "pass a second run made with --heterogeneous off"
-    return (
-        f"{diagnosis.samples_per_s / equal_per_s:.2f} times, estimated from the workers' speeds"
-        f" ({diagnosis.samples_per_s:,.0f} versus {equal_per_s:,.0f} samples/s); to measure the gain, {how}"
-    )
+    return Check(ratio >= needed, text if measured else f"{text}; to measure the gain, {how}")
 
 
 def _compute_s(run: RunEvents, worker: WorkerTimes, size: float) -> float:

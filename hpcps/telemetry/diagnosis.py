@@ -104,7 +104,7 @@ class Evidence:
             or self._straggler(groups, uneven / possible, s_star=s_star)
         )
         exchange = [*self._exchange.lookups(groups, between)] or [self._exchange.describe(groups, between)]
-        findings = [waiting, *exchange, *self._throttled(workers)]
+        findings = self._exchange.blame_cores([waiting, *exchange, *self._throttled(workers)])
         findings = [each for each in findings if each.lost_frac >= REPORTED_FRAC or each.kind == "even"]
         findings.sort(key=lambda each: -each.lost_frac)
         is_unadapted = waiting.kind == "slowest" and _has_equal_sizes(workers)

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import statistics
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from hpcps.core.config import RunConfig
 from hpcps.core.events import Event, ExchangeEvent, LinksEvent, LoadEvent, NetworkEvent, OptimizerEvent, RunEvent
-from hpcps.core.units import format_bit_rate, format_seconds
+from hpcps.core.units import counted, format_bit_rate, format_seconds
 from hpcps.telemetry.findings import Finding, GroupTimes
 
 __all__ = ["ExchangeCauses"]
@@ -95,7 +95,8 @@ class ExchangeCauses:
             is_link = cause.kind in ("link", "links", "groups")
             remedy = cause.remedy + (self._local_steps(len(groups)) if is_link else "")
             return Finding(kind=cause.kind, lost_frac=lost_frac, brief=brief, text=text, remedy=remedy)
-        compute, exchange = map(format_seconds, (worst.compute_s, worst.exchange_s))
+        slowest = max(worst.workers, key=lambda each: each.compute_s)  # quoted as in the report's table
+        compute, wait = map(format_seconds, (slowest.compute_s, slowest.idle_s))
         kind = "exchange"
         text = f"{waits} communication"
         may_overlap = not (self._config.overlap or self._config.ddp or self._config.wants_local_steps)
@@ -111,9 +112,29 @@ class ExchangeCauses:
                 remedy = "use fewer workers or a larger global batch"
         if len(set(self._network.hosts)) > 1:  # a DDP script's own all-reduce has no plan that names a link
             remedy += self._local_steps(len(groups))
-        who = "the slowest worker" if len(worst.workers) > 1 else f"rank {worst.workers[0].rank}"
-        text = f"{text}: in a step, {who} computes for {compute} and communicates for {exchange}"
+        text = f"{text}: in a step, rank {slowest.rank} computes for {compute} and waits for {wait}"
         return Finding(kind=kind, lost_frac=lost_frac, brief=f"{brief} communication", text=text, remedy=remedy)
+
+    def blame_cores(self, findings: Sequence[Finding]) -> list[Finding]:
+        """Where ranks outnumber a host's CPUs, join the losses that waits for a CPU explain into one finding.
+
+        Those are jitter and, if no network is involved, communication for which no server or link is to blame.
+        """
+        ranks, cpus = Counter(self._network.hosts), self._network.num_cpus
+        host = max(cpus, key=lambda each: ranks[each] / cpus[each], default="")
+        kinds = ("varies", "exchange", "model") if len(ranks) == 1 else ("varies",)
+        lost_frac = sum(each.lost_frac for each in findings if each.kind in kinds)
+        if not host or ranks[host] <= cpus[host]:
+            return list(findings)
+        cores = Finding(
+            kind="cores",
+            lost_frac=lost_frac,
+            brief=f"{lost_frac:.0%} lost to too few cores",
+            text=f"{lost_frac:.0%} of the throughput is lost to too few cores: {ranks[host]} ranks share"
+            f" {counted(cpus[host], 'CPU')} on {host}",
+            remedy="give each rank a core, start fewer workers, or raise the global batch",
+        )
+        return [cores, *(each for each in findings if each.kind not in kinds)]
 
     def _local_steps(self, num_groups: int) -> str:
         """Continue a remedy for a slow link, unless the job has ruled out local steps or already chooses them."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import io
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -21,7 +22,7 @@ from hpcps.telemetry.reader import RunEvents
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
-__all__ = ["FIGURES", "Drawing", "DiagnosedRun", "draw"]
+__all__ = ["FIGURES", "Drawing", "DiagnosedRun", "draw", "logged_figures"]
 
 Numbers = npt.NDArray[Any]
 Line = tuple[Numbers, Numbers]
@@ -160,7 +161,7 @@ def _queues(axes: Axes, judged: DiagnosedRun) -> bool:
         for server in sorted({load.server for load in loads})
     }
     axes.locator_params(axis="y", integer=True)
-    return _lines(axes, judged, lines, label="queued pushes")
+    return _lines(axes, judged, lines, label="queued messages")
 
 
 def _rates(axes: Axes, judged: DiagnosedRun) -> bool:
@@ -192,13 +193,6 @@ def _speeds(axes: Axes, judged: DiagnosedRun) -> bool:
     return _lines(axes, judged, lines, label="samples/s while computing")
 
 
-def _efficiency(axes: Axes, judged: DiagnosedRun) -> bool:
-    diagnosed = [each for each in judged.run.progress if each.ideal_samples_per_s > 0]
-    percent = [100 * min(1.0, each.samples_per_s / each.ideal_samples_per_s) for each in diagnosed]
-    line = np.array([each.t_s for each in diagnosed]), np.array(percent)
-    return _lines(axes, judged, {"efficiency": line}, label="percent of ideal throughput")
-
-
 def _staleness(axes: Axes, judged: DiagnosedRun) -> bool:
     late = judged.run.steps.staleness
     if not late.any():
@@ -212,29 +206,26 @@ def _staleness(axes: Axes, judged: DiagnosedRun) -> bool:
     return True
 
 
-def _logged(judged: DiagnosedRun) -> tuple[str, list[tuple[float, int, float]]]:
-    """Return the series of the loss, or else of the first value that the script logged."""
-    names = [name for each in judged.run.progress for name in each.logged]
-    name = "loss" if "loss" in names else names[0] if names else ""
-    values = ((each.t_s, each.num_samples, each.logged.get(name)) for each in judged.run.progress)
-    return name, [(t_s, num_samples, value) for t_s, num_samples, value in values if value is not None]
+def _logged(name: str, axes: Axes, judged: DiagnosedRun) -> bool:
+    rows = [(each.t_s, value) for each in judged.run.progress if (value := each.logged.get(name)) is not None]
+    return bool(rows) and _lines(axes, judged, {name: _binned(*np.transpose(rows))}, label=name)
 
 
-def _loss_by_time(axes: Axes, judged: DiagnosedRun) -> bool:
-    name, rows = _logged(judged)
-    line = np.array([t_s for t_s, _, _ in rows]), np.array([value for _, _, value in rows])
-    return _lines(axes, judged, {name: line}, label=f"{name}, mean over samples")
+def logged_figures(runs: Sequence[DiagnosedRun]) -> list[Drawing]:
+    """One figure for each name that a script passed to ``job.log``."""
+    names = dict.fromkeys(name for judged in runs for each in judged.run.progress for name in each.logged)
+    caption = "Mean over the samples between two progress lines."
+    return [Drawing(title=f"Logged: {name}", caption=caption, panel=partial(_logged, name)) for name in names]
 
 
 def _loss_by_samples(axes: Axes, judged: DiagnosedRun) -> bool:
-    name, rows = _logged(judged)
+    rows = [(each.num_samples, loss) for each in judged.run.progress if (loss := each.logged.get("loss")) is not None]
     if not rows:
         return False
-    samples, values = _binned(*np.transpose(rows)[1:])
+    samples, values = _binned(*np.transpose(rows))
     unit, word = (1e6, "millions") if samples[-1] > 3e6 else (1e3, "thousands")
-    axes.plot(samples / unit, values, color="black", label=name, marker="o" if len(rows) == 1 else "")
-    axes.set_xlabel(f"{word} of samples")
-    axes.set_ylabel(f"{name}, mean over samples", parse_math=False)
+    axes.plot(samples / unit, values, color="black", marker="o" if len(rows) == 1 else "")
+    axes.set(xlabel=f"{word} of samples", ylabel="loss")
     return True
 
 
@@ -246,7 +237,7 @@ FIGURES = (
     ),
     Drawing(
         title="Server queue",
-        caption="Peak number of pushes queued at each server. A persistently long queue means too few servers.",
+        caption="Peak number of messages queued at each server. A persistently long queue means too few servers.",
         panel=_queues,
         min_top=2,
     ),
@@ -257,14 +248,7 @@ FIGURES = (
     ),
     Drawing(title="Local batch sizes", caption="Each worker's part of the global batch.", panel=_batch_sizes),
     Drawing(title="Worker speeds", caption="Throughput of each worker, excluding waits.", panel=_speeds),
-    Drawing(
-        title="Efficiency",
-        caption="Measured over ideal throughput. 100 % is the full speedup S* of balanced over equal batch sizes.",
-        panel=_efficiency,
-        min_top=100,
-    ),
     Drawing(title="Staleness", caption="Age of the parameters that each step used.", panel=_staleness),
-    Drawing(title="Loss by time", caption="Convergence in wall-clock time.", panel=_loss_by_time),
     Drawing(title="Loss by samples", caption="Convergence independent of throughput.", panel=_loss_by_samples),
 )
 """The figures in page order."""

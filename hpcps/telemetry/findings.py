@@ -47,7 +47,7 @@ class Finding:
 
     Args:
         kind: balanced, even, shares, memory, slowest, varies, throttled, server, groups, interface, link, links,
-            lookups, model, exchange, pauses or, for a single process, optimizer.
+            lookups, model, exchange, cores, pauses or, for a single process, optimizer.
         lost_frac: fraction of the ideal throughput that it costs.
         brief: short description for the progress line.
         text: full description with the evidence.

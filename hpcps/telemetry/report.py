@@ -10,8 +10,8 @@ import textwrap
 from collections.abc import Sequence
 
 from hpcps.core.units import format_seconds
-from hpcps.telemetry.checks import balances, estimated_gain, queue_lengths, step_times
-from hpcps.telemetry.figures import FIGURES, DiagnosedRun, draw
+from hpcps.telemetry.checks import Check, balances, gain, queue_lengths, step_times
+from hpcps.telemetry.figures import FIGURES, DiagnosedRun, draw, logged_figures
 
 __all__ = ["compare", "make_page", "make_text"]
 
@@ -27,6 +27,8 @@ h1{font-size:1rem;font-weight:600;color:#52606d;margin:0}h2{font-size:1.15rem;ma
 .verdicts{display:flex;gap:2rem;flex-wrap:wrap}.verdicts section{flex:1 1 20rem;margin-top:1rem}
 .verdict{font-size:1.55rem;line-height:1.3;font-weight:600;margin:.3rem 0 .6rem}
 section .verdict::first-letter{text-transform:uppercase}
+table.checks{font-size:1rem;margin:.4rem 0 1.2rem}.checks td:first-child{font-weight:700;color:#a33b00;width:4.5rem}
+.checks td.met{color:#00694d}.checks td::first-letter{text-transform:uppercase}
 p.note{color:#52606d;margin:.1rem 0 .6rem}ul{padding-left:1.2rem}
 dl{display:flex;gap:.8rem 1.2rem;flex-wrap:wrap;margin:.2rem 0 1rem}
 dt{color:#52606d;font-size:.85rem}dd{margin:0;font-size:1.25rem}
@@ -41,15 +43,17 @@ def compare(runs: Sequence[DiagnosedRun]) -> str:
     if len(runs) < 2:
         return ""
     first, second = runs = sorted(runs, key=lambda judged: not _balances(judged))
-    gain = first.diagnosis.samples_per_s / second.diagnosis.samples_per_s
-    text = f"{first.name} is {gain:.2f} times as fast as {second.name}"
+    ratio = first.diagnosis.samples_per_s / second.diagnosis.samples_per_s
+    text = f"{first.name} is {ratio:.2f} times as fast as {second.name}"
     balanced, equal = map(_balances, runs)
     sizes = [sum(worker.num_samples for worker in judged.diagnosis.workers) for judged in runs]
     if max(sizes) > 1.2 * min(sizes):
         text += f", with {sizes[0]:,.0f} versus {sizes[1]:,.0f} samples per step"
     elif balanced and not equal:
         best = second.diagnosis.s_star
-        rest = f"so this is {gain / best:.0%} of it" if gain <= 1.05 * best else "so the runs differ in other ways too"
+        rest = (
+            f"so this is {ratio / best:.0%} of it" if ratio <= 1.05 * best else "so the runs differ in other ways too"
+        )
         text += f"; the ideal speedup from balancing is {best:.2f} (S*), {rest}"
     return text
 
@@ -58,23 +62,15 @@ def _balances(judged: DiagnosedRun) -> bool:
     return balances(judged.run, judged.diagnosis)
 
 
-def _checks(judged: DiagnosedRun, runs: Sequence[DiagnosedRun]) -> list[str]:
+def _checks(judged: DiagnosedRun, runs: Sequence[DiagnosedRun]) -> list[Check]:
     """The three checks of a run. Its gain is measured if another run has as many workers, with equal batches."""
     own = judged.diagnosis
-    gain = estimated_gain(judged.run, own)
+    measured = None
     for other in runs:
-        if _balances(judged) and not _balances(other) and len(other.diagnosis.workers) == len(own.workers):
-            equal_per_s = other.diagnosis.samples_per_s
-            gain = (
-                f"{own.samples_per_s / equal_per_s:.2f} times, measured against {other.name} in"
-                f" {other.run.runs[0].config.sync_mode} mode ({own.samples_per_s:,.0f} versus {equal_per_s:,.0f}"
-                " samples/s)"
-            )
-    return [
-        f"workers' step times: {step_times(own)}",
-        f"servers' queue length: {queue_lengths(judged.run, own)}",
-        f"gain over equal batches: {gain}",
-    ]
+        if not _balances(other) and len(other.diagnosis.workers) == len(own.workers):
+            mode = other.run.runs[0].config.sync_mode
+            measured = f"measured against {other.name} in {mode} mode", other.diagnosis.samples_per_s
+    return [step_times(own), queue_lengths(judged.run, own), gain(judged.run, own, measured)]
 
 
 def _numbers(judged: DiagnosedRun) -> dict[str, dict[str, str]]:
@@ -108,11 +104,11 @@ def make_text(runs: Sequence[DiagnosedRun]) -> str:
     parts = [compare(runs)]
     for judged in runs:
         workers = judged.diagnosis.workers
-        lines = [f"{judged.name}: " + "\nalso: ".join(map(str, judged.diagnosis.findings))]
+        lines = [f"checks of {judged.name}:", *(f"  {each.mark:<7}  {each.text}" for each in _checks(judged, runs))]
+        lines.append(f"{judged.name}: " + "\nalso: ".join(map(str, judged.diagnosis.findings)))
         lines += [f"{span}: {', '.join(map(' '.join, each.items()))}" for span, each in _numbers(judged).items()]
         paths = {(each.what, each.optimizer_on): each for each in judged.run.paths}
         lines += map(str, (*judged.run.optimizers[-1:], *judged.run.groupings[-1:], *paths.values()))
-        lines += _checks(judged, runs)
         lines.append(f"{'rank':>6} {'mean batch':>13} {'compute':>10} {'wait':>10} {'step':>10}")
         longest = sorted(workers, key=lambda worker: -worker.compute_s)[:MAX_ROWS]
         for worker in workers if len(workers) <= MAX_ROWS else longest:
@@ -142,14 +138,19 @@ def make_page(runs: Sequence[DiagnosedRun]) -> str:
         first, *others = judged.diagnosis.findings
         name = f"<h1>{escape(judged.name)}</h1>" if len(runs) > 1 else ""
         remedy = f"<p>Fix: {escape(first.remedy)}</p>" if first.remedy else ""
-        also = "".join(f"<li>{escape(str(each))}</li>" for each in (*others, *_checks(judged, runs)))
-        parts.append(f'<section>{name}<p class="verdict">{escape(first.text)}</p>{remedy}<ul>{also}</ul>')
+        also = "".join(f"<li>{escape(str(each))}</li>" for each in others)
+        row = '<tr><td class="{}">{}</td><td>{}</td></tr>'
+        checks = "".join(
+            row.format("met" if each.is_met else "", each.mark, escape(each.text)) for each in _checks(judged, runs)
+        )
+        parts.append(f'<section>{name}<table class="checks">{checks}</table>')
+        parts.append(f'<p class="verdict">{escape(first.text)}</p>{remedy}<ul>{also}</ul>')
         for span, numbers in _numbers(judged).items():
             cells = "".join(f"<div><dt>{escape(key)}</dt><dd>{value}</dd></div>" for key, value in numbers.items())
             parts.append(f"<b>{span.capitalize()}</b><dl>{cells}</dl>")
         parts.append("</section>")
     parts.append("</div>")
-    for drawing in FIGURES:
+    for drawing in (*FIGURES, *logged_figures(runs)):
         if svg := draw(drawing, runs):
             parts.append(f'<h2>{escape(drawing.title)}</h2><p class="note">{escape(drawing.caption)}</p>{svg}')
     parts += [_decisions(judged, f" of {judged.name}" if len(runs) > 1 else "") for judged in runs]

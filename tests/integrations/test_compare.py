@@ -49,7 +49,7 @@ def test_compare_reports_both_runs_and_stops_the_script(run_mpi, capsys):
     assert main(["report", str(run_mpi.folder / "hpcps-compare" / "hpcps")]) == 0
     text = capsys.readouterr().out
     assert "it is the script's own" in text
-    assert re.search(r"step times: \d.*\nservers' queue length: .*\ngain over equal batches: \d", text), text
+    assert re.search(r"step times: \d.*\n.* servers' queue length: .*\n.* gain over equal batches: \d", text), text
 
 
 @pytest.mark.slow

@@ -67,4 +67,4 @@ def test_six_workers_and_two_servers_in_hybrid_mode(run, capsys):
     assert nodes_of(job) == ["45", "222333"]
     assert main(["report", str(job.folder / "hpcps-run")]) == 0
     text = capsys.readouterr().out
-    assert re.search(r"step times: \d.*\nservers' queue length: .*\ngain over equal batches: \d", text), text
+    assert re.search(r"step times: \d.*\n.* servers' queue length: .*\n.* gain over equal batches: \d", text), text

@@ -92,6 +92,16 @@ def test_a_report_is_due_once_per_interval_and_resets() -> None:
     assert (load.num_pushes, load.staleness) == (0, 0.0)
 
 
+def test_samples_by_time_need_no_new_version() -> None:
+    clock = Clock()
+    meter = LoadMeter(0, ServerStats(), interval_s=2.0, memory=lambda: 0, clock=clock, cpu_clock=clock)
+    loads = []
+    for _ in range(5):
+        loads.append(meter.report(0, ()))
+        clock.now_s += 1
+    assert [load and load.seconds for load in loads] == [None, None, 2.0, None, 2.0]
+
+
 def test_an_interval_begins_with_the_first_shard() -> None:
     clock = Clock()
     meter = LoadMeter(0, ServerStats(), interval_steps=10, memory=lambda: 0, clock=clock, cpu_clock=clock)

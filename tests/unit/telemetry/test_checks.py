@@ -8,7 +8,8 @@ from dataclasses import replace
 import pytest
 from made_runs import made_run, recorded
 
-from hpcps.core.events import PathEvent
+from hpcps.core.events import NetworkEvent, PathEvent
+from hpcps.core.units import format_seconds
 from hpcps.telemetry.figures import DiagnosedRun
 from hpcps.telemetry.reader import read_run
 from hpcps.telemetry.report import make_text
@@ -54,7 +55,49 @@ def test_the_longest_queues_are_listed():
 @pytest.mark.parametrize("kind", ["balanced", "groups", "server", "shares"])
 def test_a_recorded_run_has_all_three(kind, tmp_path):
     text = text_of(run=read_run(recorded(kind, tmp_path)))
-    assert re.search(r"step times: \d.*\nservers' queue length: (server )?\d.*\ngain over .*estimated", text), text
+    assert re.search(r"times: \d.*\n.* servers' queue length: (server )?\d.*\n.* gain over .*estimated", text), text
+
+
+@pytest.mark.parametrize(
+    ("run", "marks"),
+    [
+        (made_run(SPEEDS), ["met", "met", "met"]),
+        (made_run(SPEEDS, balanced=False), ["not met", "met", "not met"]),
+        (made_run([100, 100], balanced=False), ["met", "met", "met"]),
+        (made_run(SPEEDS, exchange_s=0.3, busy_frac=(0.4,)), ["met", "not met", "met"]),
+        (made_run(SPEEDS, exchange_s=9.0), ["met", "met", "not met"]),
+        (replace(made_run(SPEEDS), loads=()), ["met", "unknown", "met"]),
+    ],
+)
+def test_the_report_opens_with_the_marked_checks(run, marks):
+    title, *checks = text_of(run=run).splitlines()[:4]
+    assert (title, [line[:9].strip() for line in checks]) == ("checks of run:", marks)
+
+
+def test_the_headline_quotes_the_table():
+    run = made_run(SPEEDS, exchange_s=0.6, noise=0.3)
+    slowest = max(diagnose(run).workers, key=lambda each: each.compute_s)
+    compute, wait = format_seconds(slowest.compute_s), format_seconds(slowest.idle_s)
+    text = text_of(run=run)
+    assert f"rank {slowest.rank} computes for {compute} and waits for {wait}" in text
+    assert re.search(rf"\n +{slowest.rank} +\d+ +{compute} +{wait} ", text)
+
+
+@pytest.mark.parametrize(
+    ("hosts", "num_cpus", "exchange_s", "kind"),
+    [
+        ("aaaaa", 2, 0.2, "cores"),
+        ("aaaaa", 5, 0.2, "exchange"),
+        ("aaabb", 2, 0.2, "exchange"),
+        ("aaaaa", 2, 0, "balanced"),
+    ],
+)
+def test_too_few_cores_are_named_where_they_cost(hosts, num_cpus, exchange_s, kind):
+    network = NetworkEvent(links=(), hosts=tuple(hosts), num_cpus=dict.fromkeys(hosts, num_cpus))
+    diagnosis = diagnose(replace(made_run(SPEEDS, exchange_s=exchange_s), networks=(network,)))
+    assert diagnosis.findings[0].kind == kind
+    said = f"{1 - diagnosis.reached_frac:.0%} of the throughput is lost to too few cores: 5 ranks share 2 CPUs on a;"
+    assert str(diagnosis).startswith(said) == (kind == "cores")
 
 
 def test_each_path_is_named_by_its_purpose():

@@ -8,6 +8,7 @@ import re
 import stat
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -15,6 +16,7 @@ from made_runs import made_run, recorded, save
 from pictures import BROWSER, shoot
 
 from hpcps.cli.main import main
+from hpcps.core.events import ProgressEvent
 
 SPEEDS = (300, 200, 100, 100)
 
@@ -24,8 +26,8 @@ def test_one_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = save(made_run(SPEEDS, exchange_s=0.01), tmp_path / "<b>run")
     assert main(["report", str(folder)]) == 0
     out = capsys.readouterr().out
-    assert out.startswith("<b>run: balanced: 98% of this cluster's ideal throughput\n")
-    latest, whole = out.splitlines()[1:3]
+    assert out.splitlines()[4] == "<b>run: balanced: 98% of this cluster's ideal throughput"
+    latest, whole = out.splitlines()[5:7]
     assert latest.startswith("since speeds, groups, routes or codecs last changed: samples/s 686, efficiency 98%")
     assert whole.startswith("over the whole run: time with start-up")
     assert "     1           150   500.0 ms    10.0 ms   510.0 ms\n" in out
@@ -33,7 +35,7 @@ def test_one_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     page = (folder / "report.html").read_text()
     assert stat.S_IMODE((folder / "report.html").stat().st_mode) == 0o600
     assert "&lt;b&gt;run" in page and "<b>run" not in page
-    assert page.count("<svg") == 8, "all but staleness, which sync mode has not"
+    assert page.count("<svg") == 7, "all but staleness, which sync mode has not"
     assert not re.search(r'<script|<link|<img|@import|(href|src)="[^#]', page), "it loads something"
 
 
@@ -56,6 +58,15 @@ def test_rows_of_tables_are_reported(tmp_path: Path, capsys: pytest.CaptureFixtu
     assert "rows/s 4,000, row cache hit rate 60%, waiting for rows 25%" in capsys.readouterr().out
 
 
+@pytest.mark.slow
+def test_every_logged_value_is_plotted(tmp_path: Path) -> None:
+    run = made_run(SPEEDS)
+    rare = ProgressEvent(t_s=9.0, num_samples=9, samples_per_s=1.0, logged={"<val> $a^$": 0.5, "never_finite": None})
+    assert main(["report", str(save(replace(run, progress=(*run.progress, rare)), tmp_path / "run"))]) == 0
+    page = (tmp_path / "run" / "report.html").read_text()
+    assert re.findall(r"<h2>Logged: (.*?)</h2>", page) == ["loss", "&lt;val&gt; $a^$"]
+
+
 def test_findings_as_json(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = save(made_run(SPEEDS, balanced=False), tmp_path / "off")
     assert main(["report", "--json", str(folder)]) == 0
@@ -71,7 +82,7 @@ def test_without_matplotlib_the_diagnosis_and_an_install_hint_are_printed(
     monkeypatch.setitem(sys.modules, "matplotlib", None)
     assert main(["report", str(save(made_run(SPEEDS), tmp_path / "run"))]) == 1
     out, error = capsys.readouterr()
-    assert out.startswith("run: balanced: ")
+    assert out.splitlines()[4].startswith("run: balanced: ")
     assert re.search(
         r"cannot draw the report: .*need matplotlib; run pip install 'hpcps\[report\]', or use --json", error
     )

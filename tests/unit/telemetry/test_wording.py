@@ -9,7 +9,7 @@ from made_runs import made_run
 from hpcps.core.config import EmulateConfig, RunConfig
 from hpcps.core.events import ExchangeEvent
 from hpcps.core.units import counted, format_bit_rate, format_number
-from hpcps.telemetry.checks import estimated_gain
+from hpcps.telemetry.checks import gain
 from hpcps.telemetry.summary import diagnose
 
 SPEEDS = (300, 100, 100, 100)
@@ -62,4 +62,4 @@ def test_an_emulated_device_has_no_temperature(emulate):
 @pytest.mark.parametrize("ddp", [False, True])
 def test_a_ddp_run_is_referred_to_compare(ddp):
     run = configured(made_run(SPEEDS), ddp=ddp)
-    assert ("hpcps compare" in estimated_gain(run, diagnose(run))) == ddp
+    assert ("hpcps compare" in gain(run, diagnose(run)).text) == ddp
