@@ -13,7 +13,7 @@ from __future__ import annotations
 import logging
 import shlex
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple, Protocol, cast
 
 import msgspec
@@ -59,6 +59,7 @@ class WorkerState(Script, Protocol):
     def check_savable(self) -> None: ...
     def check_schedulers(self) -> None: ...
     def digest(self) -> tuple[int, int]: ...
+    def digest_weights(self) -> int: ...
     def publish_edits(self, *, has_stepped: bool) -> None: ...
     def save(self, stage: ShardStage, *, between_epochs: bool, loop: dict[str, Any]) -> bytes | None: ...
     def restore(self, data: bytes) -> dict[str, Any]: ...
@@ -124,6 +125,10 @@ class CheckpointClient(LoopHooks):
         """The script has called ``job.finish`` within that loop."""
         self._reads_ahead = False
         """The script took a second batch before it trained on the first, so it may hold batches that count as used."""
+        self._scores: list[tuple[float, float]] = []
+        """What this epoch has logged under the name in ``keep_best``: weighted value, and weight."""
+        self._left_weights: int | None = None
+        """The weights to which those belong, if the script has left its loop, after which it may load others."""
         self._stage = ShardStage(loop.client)
         self._num_queries = 0
         self._held: dict[str, set[int]] = {}
@@ -142,7 +147,14 @@ class CheckpointClient(LoopHooks):
     # --- called by Job ---------------------------------------------------------------------------------
 
     def configure(
-        self, directory: str, *, every: str, keep: int, objects: dict[str, Any], start_from: str = ""
+        self,
+        directory: str,
+        *,
+        every: str,
+        keep: int,
+        objects: dict[str, Any],
+        start_from: str = "",
+        keep_best: str = "",
     ) -> None:
         """Apply the arguments of ``job.checkpoint`` where the run's settings have their defaults."""
         given = self.config
@@ -152,6 +164,7 @@ class CheckpointClient(LoopHooks):
             dir="" if self.loop.config.capacity.purpose.stops_script else directory,
             every=given.every if given.every != default.every else every or default.every,
             keep=given.keep if given.keep != default.keep else keep or default.keep,
+            keep_best=given.keep_best or keep_best,
             start_from=given.start_from or absolute_path(start_from),
         )
         self.objects = self.loop.worker.registered = objects
@@ -233,6 +246,7 @@ class CheckpointClient(LoopHooks):
         is_first_loop = not loop.uses_epochs
         has_stopped = self.replay.begin_loop(count)
         self._is_checked = self._has_finished = False
+        self._check_scores()
         if count and loop.metrics.epoch >= loop.num_epochs:
             self.data.skip_epochs(are_last=loop.metrics.epoch == loop.num_epochs)
             text = "is already complete; increase the count, or use another checkpoint directory"
@@ -248,15 +262,30 @@ class CheckpointClient(LoopHooks):
             interrupts.install()
             loop.leave_epochs(lambda epoch: epoch.exited)
             self.before_assignment()
+            score = self._mean_score()
+            self._scores.clear()
             loop.worker.flow.send_waypoint(f"begins epoch {number + 1}")
-            decision = self._query(is_final=False)
+            decision = self._query(score, is_final=False)
             loop.num_loaders = max(loop.num_loaders, self._found.first_loader)
             self.replay.begin_script_epoch(number)
             self._is_closed = False  # also on a worker that gets no batch
             self._save(decision.path, "epoch", exits=decision.exits)
 
+    def note_logged(self, values: Mapping[str, float]) -> None:
+        """Note the value by which the best checkpoint is chosen, weighted as ``job.log`` weights it."""
+        name = self.config.keep_best.partition(":")[2]
+        if name in values and self._mark is not None and self.replay.in_epoch:
+            self._scores.append((self.loop.batch.weight * values[name], self.loop.batch.weight))
+
+    def leave_script_loop(self) -> None:
+        """The script has left its loop over ``job.epochs`` early."""
+        self.replay.leave_loop()
+        if self._scores:
+            self._left_weights = self._state.digest_weights()
+
     def finish(self) -> None:
         """End training, and wait for a final checkpoint. If that fails, `close` tries again. Collective."""
+        self._check_scores()
         self.loop.finish(merges_buffers=not self._is_closed)
         if self._mark is None:
             return
@@ -280,11 +309,12 @@ class CheckpointClient(LoopHooks):
         loop = self.loop
         loop.leave_epochs(lambda epoch: True)
         loop.join_loads()
+        self._check_scores()
         mark = self._take_mark()
         # The first worker's weights are saved; another may load its own average, which differs from them.
         is_edited = self._is_first and mark.weights not in (self._mark.weights, self._final_weights)
         is_changed, is_edited, is_replaying = self._any(
-            mark != self._mark, is_edited, self.replay.is_replaying, what="ends the job"
+            mark != self._mark or bool(self._scores), is_edited, self.replay.is_replaying, what="ends the job"
         )
         problem = ""
         if is_edited and (is_replaying or self._is_closed):
@@ -311,11 +341,17 @@ class CheckpointClient(LoopHooks):
         """Refuse an optimizer step that a resumed job would not make alike.
 
         Raises:
-            ConfigError: a scheduler is not saved, or the script has no place at which it could resume.
+            ConfigError: a scheduler is not saved, the script has no place at which it could resume, or it trains
+                on in the epoch in which it has logged the value of ``keep_best``.
             DataError: the script trains again on what its checkpoint has trained on.
         """
         if not self.config.dir:
             return
+        if self._scores:
+            raise ConfigError(
+                f"cannot keep the best checkpoint by {self.config.keep_best}: a step follows that value in its epoch,"
+                " so no checkpoint has its weights; log it after the last step of the epoch"
+            )
         self.replay.before_step()
         if self._is_checked:
             return
@@ -435,7 +471,20 @@ class CheckpointClient(LoopHooks):
         """Return for each flag whether any worker has set it. Collective over the workers."""
         return [any(each) for each in zip(*self.loop.gather_bytes(bytes(flags), what), strict=True)]
 
-    def _query(self, *, is_final: bool) -> SaveDecision:
+    def _check_scores(self) -> None:
+        """Drop the scores of weights that the script has replaced since it left its loop."""
+        if self._left_weights is not None and self._left_weights != self._state.digest_weights():
+            self._scores.clear()
+        self._left_weights = None
+
+    def _mean_score(self) -> float | None:
+        """The mean of all workers' scores; None if there is no finite one. Collective over the workers."""
+        if not self.config.keep_best:
+            return None
+        total, weight = self.loop.gather([*map(sum, zip((0.0, 0.0), *self._scores, strict=True))]).sum(axis=0)
+        return float(total / weight) if weight and np.isfinite(total) else None
+
+    def _query(self, score: float | None, *, is_final: bool) -> SaveDecision:
         """Ask the coordinator whether, and where, to save between two epochs or at the end of training."""
         self._num_queries += 1
         query = SaveQuery(
@@ -444,6 +493,8 @@ class CheckpointClient(LoopHooks):
             num_steps=self.loop.metrics.num_steps,
             is_final=is_final,
             in_epoch=self.replay.in_epoch,
+            keep_best=self.config.keep_best,
+            score=score,
         )
         what = "the other workers to end training" if is_final else "the next epoch"
         return self._client.control.ask(query, SaveDecision, what)
@@ -453,12 +504,13 @@ class CheckpointClient(LoopHooks):
         self._results.clear()
         mark = self._take_mark()
         self._final_weights = mark.weights
-        location = self._query(is_final=True).path
+        location = self._query(self._mean_score(), is_final=True).path
         self._save(location, "end", exits=False)
         result = self._wait_written(location)
         if not (location and result.path):
             return result.problem or "a worker is in the middle of a step"
         self._mark = mark
+        self._scores.clear()
         return ""
 
     def _save(self, path: str, place: str, *, exits: bool) -> None:

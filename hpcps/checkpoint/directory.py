@@ -5,6 +5,7 @@
         index.json              sizes and checksums of the files, its own checksum, and all metadata
     step-00001300-1797.partial/ in progress, with a unique number; the next commit removes those of killed jobs
     step-00001400.hpcps/        a checkpoint whose usual name was taken by a user's file
+    best                        a link to the newest checkpoint whose index has a ``best`` value
 
 Files can be corrupted after the rename, so readers verify checksums and fall back to the previous checkpoint.
 
@@ -175,19 +176,30 @@ class CheckpointDirectory:
         self._prune(path)
         self.remove_partial()
         if (usual := _free_name(self.path, number)).name < path.name:  # it has replaced one of the same step
-            return path.rename(usual)
+            path = path.rename(usual)
+        if best := self.find_best():
+            _link(self.path / "best", best)
         return path
 
+    def find_best(self) -> Path | None:
+        """The best checkpoint. Only one that beats all before it gets the field ``best``, so it is the newest such."""
+        for path in filter(_is_own, self.newest_first()):
+            with contextlib.suppress(HpcpsError):
+                if read_checkpoint(path).metadata.get("best"):
+                    return path
+        return None
+
     def _prune(self, new: Path) -> None:
-        """Remove the checkpoints that a new one has replaced, except the newest one whose weights are finite."""
+        """Remove the checkpoints that a new one has replaced, except the best and the newest finite one."""
         others = [path for path in self.newest_first() if _is_own(path) and path != new]
         kept = [path for path in others if _number(path) != _number(new)][: self._keep - 1]
+        best = self.find_best()
         finite = next(filter(_is_finite, [new, *others]), None)
         if finite != new:
             last = f"keeping {finite}, the last one without" if finite else "no earlier checkpoint is without them"
             logger.warning("the checkpoint after step %d has NaN or infinite weights; %s", _number(new), last)
         for path in others:
-            if path not in (*kept, finite):
+            if path not in (*kept, finite, best):
                 _remove(path)
 
     def memory_dir(self) -> str:
@@ -432,6 +444,18 @@ def _is_own(path: Path) -> bool:
 def _own_files(path: Path) -> list[Path]:
     """The files that hpcps wrote. The index comes last, so that a half-deleted checkpoint is still recognized."""
     return sorted((file for file in path.iterdir() if _OWN_FILE.fullmatch(file.name)), reverse=True)
+
+
+def _link(link: Path, target: Path) -> None:
+    """Point a link at a checkpoint beside it. Anything else of that name is the user's, and stays."""
+    try:
+        if not link.is_symlink():
+            link.symlink_to(target.name)
+        elif _NAME.fullmatch(os.readlink(link)):
+            (new := link.with_name(f".best-{uuid.uuid4().hex}")).symlink_to(target.name)
+            new.replace(link)
+    except OSError as error:
+        logger.warning("cannot link %s to the best checkpoint, %s: %s", link, target.name, error.strerror)
 
 
 def _remove(path: Path) -> None:

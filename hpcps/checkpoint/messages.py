@@ -134,6 +134,8 @@ class SaveQuery(ControlMessage, frozen=True, kw_only=True):
         num_steps: optimizer steps that the script has made.
         is_final: training has ended, and the worker has all its pull responses.
         in_epoch: it has ended within an epoch of the script.
+        keep_best: the setting ``checkpoint.keep_best``.
+        score: the mean of the value that it names, for the current weights; None: no finite one was logged.
     """
 
     rank: Natural
@@ -141,6 +143,8 @@ class SaveQuery(ControlMessage, frozen=True, kw_only=True):
     num_steps: Natural
     is_final: bool = False
     in_epoch: bool = False
+    keep_best: str = ""
+    score: float | None = None
 
 
 class JobClosed(ControlMessage, frozen=True, kw_only=True):

@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from hpcps.checkpoint.directory import CheckpointDirectory, StopFile, encode_index, mark_closed
+from hpcps.checkpoint.directory import CheckpointDirectory, StopFile, encode_index, mark_closed, read_checkpoint
 from hpcps.checkpoint.messages import (
     CommitReplica,
     FileWritten,
@@ -53,6 +53,7 @@ class _Save:
         is_final: it is the end of training.
         exits: the job exits once it is written.
         in_memory: it stays in the hosts' memory.
+        best: ``checkpoint.keep_best`` and its value, if no earlier checkpoint is as good.
         location: where the servers write it.
         reports: their reports so far.
         absent: the workers for which they were told not to wait.
@@ -63,6 +64,7 @@ class _Save:
     is_final: bool = False
     exits: bool = False
     in_memory: bool = False
+    best: tuple[str, float] | None = None
     location: str = ""
     reports: list[FileWritten] = field(default_factory=list)
     absent: set[int] = field(default_factory=set)
@@ -101,6 +103,8 @@ class Saver(CheckpointHook):
         """By rank, the workers that wait for the final checkpoint."""
         self._decisions: dict[int, SaveDecision] = {}
         """By the index of a query between two epochs. The first worker to make it decides for all."""
+        self._deferred: list[SaveQuery] = []
+        """Queries that wait for a migration or another checkpoint, because the best epoch must not be skipped."""
         handlers.on_control(SaveQuery, self._on_query)
         handlers.on_control(FileWritten, self._on_file_written)
         handlers.on_control(StopRequest, lambda message: self._stop(message.reason))
@@ -113,6 +117,8 @@ class Saver(CheckpointHook):
         self._stop_file = StopFile(directory.path)
         self._newest = state.num_batches if newest else 0, newest
         """The number and the path of the newest checkpoint on disk."""
+        best = directory.find_best()
+        self._best: tuple[str, float] = read_checkpoint(best).metadata["best"] if best else ("", 0.0)
         self._schedule.set_interval(every_steps=request.every_steps, every_s=request.every_s)
         self._schedule.restart(self._newest[0], time.monotonic())
         state.checkpoint_hook = self
@@ -150,10 +156,26 @@ class Saver(CheckpointHook):
         if self._current is not None and next(self._current[1], "done"):
             self._current = None
         service = self._service
+        deferred, self._deferred = self._deferred, []
+        for query in deferred:
+            self._on_query(query)
         if len(self._ended) == len(service.roles.workers) and service.is_quiescent:
-            self._to_workers(self._begin(_Save(position=service.state.position(), is_final=True)))
-            self._schedule.is_outdated = self._ended.popitem()[1].in_epoch
+            query = self._ended.popitem()[1]
+            best = self._new_best(query)
+            self._to_workers(self._begin(_Save(position=service.state.position(), is_final=True, best=best)))
+            self._schedule.is_outdated = query.in_epoch
             self._ended.clear()
+            if query.keep_best not in ("", (best or self._best)[0]):
+                text = "no checkpoint is the best by %s: log that value after the last step of an epoch of job.epochs"
+                logger.warning(text, query.keep_best)
+
+    def _new_best(self, query: SaveQuery) -> tuple[str, float] | None:
+        """The query's criterion and score, unless a checkpoint is as good by the same criterion."""
+        if query.score is None:
+            return None
+        criterion, score = self._best
+        is_better = query.score < score if criterion.startswith("min:") else query.score > score
+        return (query.keep_best, query.score) if is_better or criterion != query.keep_best else None
 
     def _on_query(self, query: SaveQuery) -> None:
         state = self._service.state
@@ -163,8 +185,11 @@ class Saver(CheckpointHook):
             self._excuse([query.rank])
             return
         if query.index not in self._decisions:
+            if (best := self._new_best(query)) and not self._service.is_quiescent:
+                self._deferred.append(query)
+                return
             state.on_epoch(query.num_steps)
-            self._decisions[query.index] = self._offer(_Save(position=state.position()), 0)
+            self._decisions[query.index] = self._offer(_Save(position=state.position(), best=best), 0)
         self._service.send_to_worker(query.rank, self._decisions[query.index])
 
     def _offer(self, save: _Save, steps_ahead: int) -> SaveDecision:
@@ -180,12 +205,12 @@ class Saver(CheckpointHook):
         if not self._service.is_quiescent:
             return _NO_SAVE
         number, newest = self._newest
-        is_saved = save.number == number and not schedule.is_outdated
+        is_saved = save.number == number and not (schedule.is_outdated or save.best)
         if self._stopping and is_saved and newest is not None:
             self._to_workers(SaveResult(location="", path=str(newest)))
             return SaveDecision(path="", exits=True)
         save.exits = self._stopping
-        if save.exits or (not is_saved and schedule.disk_is_due(save.number, now_s)):
+        if save.exits or save.best or (not is_saved and schedule.disk_is_due(save.number, now_s)):
             return self._begin(save)
         save.in_memory = True
         return self._begin(save) if not is_saved and schedule.replica_is_due(save.number, now_s) else _NO_SAVE
@@ -243,6 +268,7 @@ class Saver(CheckpointHook):
     def _commit(self, save: _Save, files: Sequence[FileInfo], about: Position) -> Generator[None, None, str]:
         """Give a checkpoint on disk its index and its name. One that the job ends with is read back first."""
         place = Path(save.location)
+        about = {**about, "best": save.best}
         commit = self._executor.submit(
             self._directory.commit, place, save.number, files, about, verifies=save.is_final or save.exits
         )
@@ -251,6 +277,7 @@ class Saver(CheckpointHook):
         path = commit.result()
         logger.info("checkpoint: %s", path)
         self._newest = save.number, path
+        self._best = save.best or self._best
         self._schedule.is_outdated &= save.is_final
         self._stopping &= not save.exits
         if self._job.config.checkpoint.replicas:

@@ -179,17 +179,17 @@ class ScriptState(StepHooks):
         with self._tables.excluded():
             state = self._model_state.save()
         buffers = [checksum(as_bytes(each)) for each in state["buffers"] if not each.is_meta]
-        weights = self._digest_weights() + sum(self._tables.loaded.values())
+        weights = self.digest_weights() + sum(self._tables.loaded.values())
         return weights, hash((*buffers, *state["buffer_names"], pack_tree(state["extra"])))
 
-    def _digest_weights(self) -> int:
+    def digest_weights(self) -> int:
         """The script may have replaced parameters, as by ``load_state_dict(assign=True)``."""
         params = {id(each): each for model in self._models for each in (*model.params, *model.module.parameters())}
         return hash(tuple(checksum(as_bytes(each)) for each in params.values() if not each.is_meta))
 
     def publish_edits(self, *, has_stepped: bool) -> None:
         """Make the script's last changes to the weights count, wherever the optimizer runs. Collective."""
-        publish_edits(self._steps, self._checkpoints.loop, self._digest_weights, has_stepped=has_stepped)
+        publish_edits(self._steps, self._checkpoints.loop, self.digest_weights, has_stepped=has_stepped)
 
     def save(self, stage: ShardStage, *, between_epochs: bool, loop: dict[str, Any]) -> bytes | None:
         """Return this worker's serialized state with the fields of its ``loop``, or None in the middle of a step.

@@ -31,6 +31,7 @@ _NUM_BATCHES = 60
 _OWN_FLAGS = ("--out", "--batches")
 _FORCED_FLAGS = (
     "--set=capacity.probe=on", "--checkpoint-dir=", "--fault-tolerant=off", "--tensorboard=", "--prometheus=",
+    "--wandb=", "--mlflow=",
 )  # fmt: skip
 _BASELINE_FLAGS = (
     "--heterogeneous=off", "--sync-mode=sync", "--overlap=0", "--optimizer-on=auto", "--compression=*=none",

@@ -45,7 +45,7 @@ ALLOCATIONS = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID", "PE_HOSTFILE")
 _FORWARD = (
     *("PYTHON", "LD_LIBRARY_PATH", "MPI4PY_", "HPCPS_", "MASTER_ADDR", "OMP_", "MKL_", "OPENBLAS_"),
     *("NCCL_", "GLOO_", "UCX_", "FI_", "RDMAV_", "CUBLAS_", "CUDNN_", "CUDA_LAUNCH_", "CUDA_DEVICE_", "CUPY_"),
-    *("TORCH", "PYTORCH_", "TRITON_", "HF_", "TRANSFORMERS_", "TOKENIZERS_", "ACCELERATE_", "WANDB_"),
+    *("TORCH", "PYTORCH_", "TRITON_", "HF_", "TRANSFORMERS_", "TOKENIZERS_", "ACCELERATE_", "WANDB_", "MLFLOW_"),
 )
 """How the variables begin that ranks on other hosts need. Over ssh, Open MPI forwards only its own."""
 

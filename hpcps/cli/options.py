@@ -69,6 +69,8 @@ _SETTING_FLAGS = (
     ("--log-dir", "log.dir", "DIR"),
     ("--trace-at", "log.trace_at", "STEP,..."),
     ("--tensorboard", "log.tensorboard", "DIR"),
+    ("--wandb", "log.wandb", "PROJECT"),
+    ("--mlflow", "log.mlflow", "EXPERIMENT"),
     ("--prometheus", "log.prometheus", "[HOST:]PORT"),
     ("--fault-tolerant", "fault_tolerant", "[on|off]"),
     ("--checkpoint-dir", "checkpoint.dir", "DIR"),

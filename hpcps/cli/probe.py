@@ -26,7 +26,7 @@ _DEFAULT_FLAG = "--set=capacity.warmup_steps=40"
 _FORCED_FLAGS = (
     "--set=capacity.probe=on", "--set=capacity.rebalance=off", "--capacity-prior=", "--heterogeneous=on",
     "--sync-mode=sync", "--local-steps=off", "--checkpoint-dir=", "--fault-tolerant=off", "--tensorboard=",
-    "--prometheus=",
+    "--prometheus=", "--wandb=", "--mlflow=",
 )  # fmt: skip
 """These override the user's flags, so that probing the command line of a real run leaves its files untouched."""
 _NOTICE = "the script stops after its warm-up; until then it writes its own files as usual"

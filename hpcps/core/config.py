@@ -326,6 +326,8 @@ class LogConfig(Section, frozen=True, kw_only=True):
         Example("100"),
     ] = ()
     tensorboard: Annotated[str, "directory for TensorBoard scalars, written with each progress line; empty: none"] = ""
+    wandb: Annotated[str, "Weights & Biases project that gets the same scalars; empty: none"] = ""
+    mlflow: Annotated[str, "MLflow experiment that gets the same scalars; empty: none"] = ""
     prometheus: Annotated[
         str, "Prometheus endpoint on the first server: PORT (loopback only) or HOST:PORT; empty: none"
     ] = ""
@@ -347,6 +349,9 @@ class CheckpointConfig(Section, frozen=True, kw_only=True):
     default_dir: Annotated[str, "checkpoint directory if neither checkpoint.dir nor job.checkpoint names one"] = ""
     every: Annotated[str, "time between checkpoints (90s, 10min, 2h), or a number of global batches"] = "10min"
     keep: Annotated[Count, "number of checkpoints to keep"] = 3
+    keep_best: Annotated[
+        str, "min:NAME or max:NAME: also keep the epoch with the best logged value, linked as DIR/best; empty: none"
+    ] = ""
     replicas: Annotated[Natural, "number of other hosts that keep a copy of each server's checkpoint in memory"] = 0
     time_limit: Annotated[
         str, "run time by which the job saves and exits, such as 2h, 1:30:00 or 90 (minutes); empty: Slurm's time limit"
@@ -360,6 +365,8 @@ class CheckpointConfig(Section, frozen=True, kw_only=True):
         require(known, "checkpoint.time_limit", self.time_limit, "a time such as 55min", "try 2h")
         fits = self.every_steps > 0 or self.every_s > 0
         require(fits, "checkpoint.every", self.every, "a time such as 10min, or a number of batches", "try 10min")
+        fits = not self.keep_best or (self.keep_best[:4] in ("min:", "max:") and len(self.keep_best) > 4)
+        require(fits, "checkpoint.keep_best", self.keep_best, "min:NAME or max:NAME", "try min:val_loss")
 
     @property
     def is_on(self) -> bool:

@@ -154,22 +154,31 @@ class Job:
                 if self.loop.stepper is not None and metrics.epoch < self.loop.num_epochs:
                     self.loop.stepper.meet("ends an epoch")
         except GeneratorExit:  # the script left the loop
-            self.checkpoints.replay.leave_loop()
+            self.checkpoints.leave_script_loop()
             raise
         self.finish()
 
     def checkpoint(
-        self, folder: str = "", *, every: str | int = "", keep: int = 0, start_from: str = "", **kept: Any
+        self,
+        folder: str = "",
+        *,
+        every: str | int = "",
+        keep: int = 0,
+        keep_best: str = "",
+        start_from: str = "",
+        **kept: Any,
     ) -> bool:
         """Save checkpoints periodically, and resume from the latest one if the directory has any.
 
         Collective. Call it once, after creating model and optimizer and before the first epoch. Command-line flags
-        override ``folder``, ``every``, ``keep`` and ``start_from``.
+        override ``folder``, ``every``, ``keep``, ``keep_best`` and ``start_from``.
 
         Args:
             folder: the checkpoint directory, shared by all servers. Without one, nothing is saved.
             every: the interval: a time such as ``10min``, or a number of global batches.
             keep: how many of the latest checkpoints are kept.
+            keep_best: ``min:NAME`` or ``max:NAME``, for a value that the script passes to `log` after the last step of
+                an epoch. The best epoch is saved, kept, and linked as ``best`` in the directory.
             start_from: a checkpoint, checkpoint directory or export of another job. Tensors and tables whose names
                 and shapes match are loaded, and a checkpoint also supplies their optimizer state. Training starts at
                 epoch 0. Ignored if this job resumes from its own checkpoint.
@@ -187,7 +196,9 @@ class Job:
             raise ConfigError(
                 "cannot save the job: there is no DistributedOptimizer yet; write job.checkpoint(...) after it is made"
             )
-        self.checkpoints.configure(folder, every=str(every), keep=keep, objects=kept, start_from=start_from)
+        self.checkpoints.configure(
+            folder, every=str(every), keep=keep, objects=kept, start_from=start_from, keep_best=keep_best
+        )
         return self.checkpoints.resume()
 
     def autocast(self) -> AbstractContextManager[object]:
@@ -217,7 +228,9 @@ class Job:
         Args:
             values: numbers or one-element tensors by name, for example ``loss=loss``.
         """
-        self.loop.metrics.log({name: _number(value) for name, value in values.items()})
+        numbers = {name: _number(value) for name, value in values.items()}
+        self.loop.metrics.log(numbers)
+        self.checkpoints.note_logged(numbers)
 
     def summary(self, **values: float) -> None:
         """Write final results to the event log, and print them in one line on the calling worker."""

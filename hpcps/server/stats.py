@@ -8,7 +8,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from hpcps.core.events import ServerEvent
-from hpcps.core.units import format_bytes
 from hpcps.protocol.messages import PushHeader
 from hpcps.server.arrivals import GroupCounts
 from hpcps.telemetry.event_log import EventLog
@@ -96,13 +95,6 @@ class ServerStats:
             events: the event log.
             counts: outcomes of the pushes, by generation and group.
         """
-        if self.payload_bytes != self.raw_bytes:
-            logger.info(
-                "%d pushes carried %s for %s of gradients",
-                self.num_pushes,
-                format_bytes(self.payload_bytes),
-                format_bytes(self.raw_bytes),
-            )
         if abs(self.cost_bias) > COST_BIAS:
             logger.warning(
                 "costly samples count %.1f %% %s than they should: slower batches arrive late; raise"

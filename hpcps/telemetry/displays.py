@@ -1,13 +1,15 @@
-"""The displays that a job's settings select: the console, TensorBoard and Prometheus."""
+"""The displays that a job's settings select: the console, experiment trackers and Prometheus."""
 
 from __future__ import annotations
 
 import logging
 import os
+import re
 import socket
 import statistics
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+import time
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from typing import Any, Protocol
 
 from hpcps.core.config import LogConfig
@@ -44,13 +46,14 @@ def open_displays(config: LogConfig, *, is_alone: bool, restarts: bool = False) 
         restarts: the job restarts automatically, possibly on another host, so a failing display is only a warning.
 
     Raises:
-        LaunchError: a library is missing, a directory is not writable, or a port is in use.
+        LaunchError: a library is missing, a tracker refuses the run, or a port is in use.
     """
     is_relayed = RELAY_VARIABLE in os.environ and not is_terminal()
     displays: list[Display] = [Console(is_live=is_alone, is_relayed=is_relayed, plain_s=30 * config.progress_s)]
-    for kind, place in ((TensorBoard, config.tensorboard), (Prometheus, config.prometheus)):
+    for name in (*_TRACKERS, "prometheus"):
         try:
-            displays += [kind(place)] if place else []
+            if place := getattr(config, name):
+                displays.append(Scalars(name, place) if name in _TRACKERS else Prometheus(place))
         except LaunchError as error:
             if not restarts:
                 raise
@@ -58,17 +61,11 @@ def open_displays(config: LogConfig, *, is_alone: bool, restarts: bool = False) 
     return displays
 
 
-# The metrics exported to TensorBoard and Prometheus, under the same names.
+# The metrics exported to the trackers and to Prometheus, under the same names.
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Gauge:
-    """A metric with a single value, or with one value per label value."""
-
-    name: str
-    doc: str
-    label: str
-    values: Mapping[str, float]
+Gauge = tuple[str, str, str, Mapping[str, float]]
+"""A metric's name, description and label, and its value for each value of the label. The label may be empty."""
 
 
 def gauges(progress: ProgressEvent, diagnosis: Diagnosis | None) -> list[Gauge]:
@@ -100,54 +97,96 @@ def gauges(progress: ProgressEvent, diagnosis: Diagnosis | None) -> list[Gauge]:
             ("worker_compute_seconds", "Compute time per step", "rank", {rank: each.compute_s for rank, each in ranks}),
             ("worker_wait_seconds", "Wait time per step", "rank", {rank: each.idle_s for rank, each in ranks}),
         ]
-    rows = [*((name, doc, "", {"": value}) for name, doc, value in single if value is not None), *labelled]
-    return [Gauge(name=name, doc=doc, label=label, values=values) for name, doc, label, values in rows]
+    return [*((name, doc, "", {"": value}) for name, doc, value in single if value is not None), *labelled]
 
 
-# TensorBoard scalars, indexed by samples trained on, so that batch sizes compare and resumed runs continue a curve.
+# Experiment trackers. Scalars are indexed by samples trained on, so that batch sizes compare and resumed runs continue
+# a curve. The clients send from threads of their own, because the caller is the first server. Each opens a run of its
+# own, and leaves alone one that the script has opened in the same process.
+
+Tracker = tuple[Callable[[dict[str, float], int], object], Callable[[], object]]
+"""A function that writes scalars at a number of samples, and one that ends the run."""
 
 
-class TensorBoard:
-    """Writes a TensorBoard event file into a directory.
+def _tensorboard(folder: str) -> Tracker:
+    from tensorboard.summary import Writer
+
+    writer = Writer(folder if "://" in folder else os.path.abspath(folder))
+
+    def write(scalars: dict[str, float], num_samples: int) -> None:
+        for name, value in scalars.items():
+            writer.add_scalar(name, value, num_samples)
+        writer.flush()
+
+    return write, writer.close
+
+
+def _wandb(project: str) -> Tracker:
+    import wandb
+
+    run = wandb.init(project=project, reinit="create_new", settings=wandb.Settings(console="off"))
+    run.define_metric("*", step_metric="job/samples")  # its own step must rise, but a resume repeats samples
+    return lambda scalars, _: run.log(scalars), run.finish
+
+
+def _mlflow(experiment: str) -> Tracker:
+    import mlflow
+    from mlflow.entities import Metric
+
+    client = mlflow.MlflowClient()
+    found = client.get_experiment_by_name(experiment)
+    experiment_id = found.experiment_id if found else client.create_experiment(experiment)
+    run_id = os.environ.get("MLFLOW_RUN_ID") or client.create_run(experiment_id).info.run_id
+
+    def write(scalars: dict[str, float], num_samples: int) -> None:
+        now_ms = int(1e3 * time.time())
+        # MLflow would refuse the whole batch for a name such as recall@10.
+        metrics = [Metric(re.sub(r"[^\w./ -]", "_", name), scalars[name], now_ms, num_samples) for name in scalars]
+        client.log_batch(run_id, metrics, synchronous=False)
+
+    return write, partial(client.set_terminated, run_id)
+
+
+_TRACKERS = {"tensorboard": _tensorboard, "wandb": _wandb, "mlflow": _mlflow}
+"""By the name of the setting, which is also that of the flag and of the library."""
+
+
+class Scalars:
+    """Writes the metrics to a tracker. Its client may raise anything, which must not end a job that is training.
 
     Raises:
-        LaunchError: tensorboard is not installed, or the directory is not writable.
+        LaunchError: the library is not installed, or cannot open a run at ``place``.
     """
 
-    def __init__(self, folder: str) -> None:
-        self._what = f"cannot write scalars to {folder!r}"
+    def __init__(self, name: str, place: str) -> None:
+        self._what = f"cannot write scalars to --{name} {place!r}"
+        self._has_failed = False
         try:
-            from tensorboard.summary import Writer
-
-            self._writer = Writer(folder if "://" in folder else os.path.abspath(folder))
-        except ImportError as error:
-            raise LaunchError(
-                f"{self._what}: {error}; run pip install tensorboard, or leave out --tensorboard"
-            ) from error
-        except OSError as error:
-            raise LaunchError(f"{self._what}: {error.strerror}; pass another directory to --tensorboard") from error
+            self._write, self._end = _TRACKERS[name](place)
+        except Exception as error:
+            remedy = f"run pip install {name}" if isinstance(error, ImportError) else "correct that"
+            raise LaunchError(f"{self._what}: {error}; {remedy}, or leave out --{name}") from error
 
     def show(self, progress: ProgressEvent, diagnosis: Diagnosis | None) -> None:
-        if self._writer is None:
-            return
-        try:
-            for gauge in gauges(progress, diagnosis):
-                values = gauge.values
-                all_ = gauge.values.values()
-                if gauge.label == "rank" and len(values) > MAX_RANKS:
-                    values = {"least": min(all_), "median": statistics.median(all_), "most": max(all_)}
-                for key, value in values.items():
-                    tag = f"{gauge.name}/{key}" if key else f"job/{gauge.name}"
-                    self._writer.add_scalar(tag, value, progress.num_samples)
-            self._writer.flush()
-        except OSError as error:
-            logger.warning("%s: %s; the job continues without TensorBoard", self._what, error.strerror)
-            self._writer = None
+        scalars = {}
+        for name, _, label, values in gauges(progress, diagnosis):
+            all_ = values.values()
+            if label == "rank" and len(values) > MAX_RANKS:
+                values = {"least": min(all_), "median": statistics.median(all_), "most": max(all_)}
+            for key, value in values.items():
+                scalars[f"{name}/{key}" if key else f"job/{name}"] = value
+        self._call(partial(self._write, scalars, progress.num_samples))
 
     def close(self) -> None:
-        if self._writer is not None:
-            self._writer.close()
-            self._writer = None
+        self._call(self._end)
+
+    def _call(self, action: Callable[[], object]) -> None:
+        try:
+            action()
+        except Exception as error:
+            if not self._has_failed:
+                logger.warning("%s: %s; the job continues", self._what, error)
+            self._has_failed = True
 
 
 # Serves Prometheus metrics from a thread, on loopback unless a host is given.
@@ -187,9 +226,9 @@ class Prometheus:
         """Yield the metrics; the HTTP thread calls this."""
         from prometheus_client.core import GaugeMetricFamily
 
-        for gauge in self._gauges:
-            family = GaugeMetricFamily(f"hpcps_{gauge.name}", gauge.doc, labels=[gauge.label] if gauge.label else [])
-            for key, value in gauge.values.items():
+        for name, doc, label, values in self._gauges:
+            family = GaugeMetricFamily(f"hpcps_{name}", doc, labels=[label] if label else [])
+            for key, value in values.items():
                 family.add_metric([key], value)
             yield family
 

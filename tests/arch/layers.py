@@ -98,6 +98,8 @@ LIBRARIES = {
     "textual": "telemetry.top",
     "rich": "telemetry.top",
     "tensorboard": "telemetry.displays",
+    "wandb": "telemetry.displays",
+    "mlflow": "telemetry.displays",
     "prometheus_client": "telemetry.displays",
 }
 """Who may import each library."""

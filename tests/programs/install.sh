@@ -7,6 +7,7 @@
 #   FOLDER/vision/site-packages      vision.txt
 #   FOLDER/science/site-packages     science.txt
 #   FOLDER/deepspeed/site-packages   deepspeed.txt
+#   FOLDER/trackers/site-packages    trackers.txt
 #
 # The name site-packages matters: dill pickles a module from any other folder by value, which fails for pyarrow.
 set -euo pipefail

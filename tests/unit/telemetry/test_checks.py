@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 from made_runs import made_run, recorded
 
+from hpcps.core.cluster import HostLink
 from hpcps.core.events import NetworkEvent, PathEvent
 from hpcps.core.units import format_seconds
 from hpcps.telemetry.figures import DiagnosedRun
@@ -93,7 +94,8 @@ def test_the_headline_quotes_the_table():
     ],
 )
 def test_too_few_cores_are_named_where_they_cost(hosts, num_cpus, exchange_s, kind):
-    network = NetworkEvent(links=(), hosts=tuple(hosts), num_cpus=dict.fromkeys(hosts, num_cpus))
+    links = tuple(HostLink(host=host, way="messages") for host in sorted(set(hosts)))
+    network = NetworkEvent(links=links, hosts=tuple(hosts), num_cpus=dict.fromkeys(hosts, num_cpus))
     diagnosis = diagnose(replace(made_run(SPEEDS, exchange_s=exchange_s), networks=(network,)))
     assert diagnosis.findings[0].kind == kind
     said = f"{1 - diagnosis.reached_frac:.0%} of the throughput is lost to too few cores: 5 ranks share 2 CPUs on a;"

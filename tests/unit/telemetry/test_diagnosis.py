@@ -68,8 +68,8 @@ RUNS = [
         "small model",
         made_run(SPEEDS, global_batch=7, exchange_s=0.05, links=LINKS),
         "model",
-        "the model is too small to gain from more workers: in a step, the slowest worker computes for 10.0 ms and"
-        " communicates for 50.0 ms; use fewer",
+        "the model is too small to gain from more workers: in a step, rank 1 computes for 10.0 ms and"
+        " waits for 50.0 ms; use fewer",
     ),
 ]
 
@@ -149,7 +149,7 @@ def test_workers_that_were_never_grouped_step_together_but_in_async_mode(mode: s
 
 
 def test_one_worker_is_not_told_to_use_fewer() -> None:
-    said = "steps are too short: in a step, rank 1 computes for 10.0 ms and communicates for 50.0 ms;"
+    said = "steps are too short: in a step, rank 1 computes for 10.0 ms and waits for 50.0 ms;"
     said += " use a larger global batch"
     assert str(diagnose(made_run((100,), global_batch=1, exchange_s=0.05))) == said
 

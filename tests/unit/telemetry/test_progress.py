@@ -9,6 +9,7 @@ import urllib.request
 from collections.abc import Sequence
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
@@ -190,12 +191,29 @@ def test_prometheus_reads_the_page_on_loopback_alone() -> None:
 
 
 @pytest.mark.parametrize(
-    ("setting", "module"), [("tensorboard", "tensorboard.summary"), ("prometheus", "prometheus_client")]
+    ("setting", "module"),
+    [
+        ("tensorboard", "tensorboard.summary"),
+        ("wandb", "wandb"),
+        ("mlflow", "mlflow"),
+        ("prometheus", "prometheus_client"),
+    ],
 )
 def test_a_missing_library_is_reported_at_the_start(setting: str, module: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, module, None)
     with pytest.raises(LaunchError, match=f"run pip install {setting}.*, or leave out --{setting}"):
         Made((0.1,), step_s=0.1, **{setting: "9400"})
+
+
+def test_a_failing_tracker_costs_one_warning(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    job = Made((0.1,), step_s=0.1, tensorboard=str(tmp_path))
+    monkeypatch.setattr("tensorboard.summary.Writer.flush", Mock(side_effect=OSError("disk full")))
+    with contextlib.closing(job.meter):
+        job.train(20)
+        job.train(20)
+    assert caplog.text.count("disk full; the job continues") == 1
 
 
 @pytest.mark.parametrize("address", ["train.py", "0", "70000", "host:"])
