@@ -12,9 +12,8 @@ from pathlib import Path
 
 from record_runs import RECORDING, RUNS
 
-from hpcps.telemetry.figures import FIGURES, DiagnosedRun, draw
 from hpcps.telemetry.reader import RunReader, read_run
-from hpcps.telemetry.report import compare
+from hpcps.telemetry.report import FIGURES, DiagnosedRun, compare, draw
 from hpcps.telemetry.summary import diagnose
 from hpcps.telemetry.top import Top, read_view
 

@@ -36,7 +36,6 @@ from hpcps.checkpoint.replay import Replay, Script
 from hpcps.checkpoint.signals import IgnoreFirstTerm, interrupts
 from hpcps.checkpoint.staging import ShardStage
 from hpcps.core.config import REQUEUE, CheckpointConfig
-from hpcps.core.paths import absolute_path
 from hpcps.errors import ConfigError, DataError, StorageError
 from hpcps.protocol.arrays import write_arrays
 from hpcps.protocol.batch_messages import BatchAssignment, LoaderOpen
@@ -146,27 +145,13 @@ class CheckpointClient(LoopHooks):
 
     # --- called by Job ---------------------------------------------------------------------------------
 
-    def configure(
-        self,
-        directory: str,
-        *,
-        every: str,
-        keep: int,
-        objects: dict[str, Any],
-        start_from: str = "",
-        keep_best: str = "",
-    ) -> None:
+    def configure(self, directory: str, objects: dict[str, Any], wanted: Mapping[str, object]) -> None:
         """Apply the arguments of ``job.checkpoint`` where the run's settings have their defaults."""
         given = self.config
         default = CheckpointConfig()
         directory = choose_directory(given, directory, is_open=self._found is not None, warns=self._is_first)
-        self.config = given.replace(
-            dir="" if self.loop.config.capacity.purpose.stops_script else directory,
-            every=given.every if given.every != default.every else every or default.every,
-            keep=given.keep if given.keep != default.keep else keep or default.keep,
-            keep_best=given.keep_best or keep_best,
-            start_from=given.start_from or absolute_path(start_from),
-        )
+        own = {name: each for name, each in wanted.items() if each and getattr(given, name) == getattr(default, name)}
+        self.config = given.replace(dir="" if self.loop.config.capacity.purpose.stops_script else directory, **own)
         self.objects = self.loop.worker.registered = objects
         if not self.config.dir:
             logger.info("nothing is saved: neither job.checkpoint nor --checkpoint-dir names a directory")

@@ -1,4 +1,4 @@
-"""Control messages of checkpoints and resume. ``resume.py``, ``save.py`` and ``writer.py`` have their sequence."""
+"""Control messages of checkpoints and resume. ``resume.py``, ``save.py`` and ``feature.py`` have their sequence."""
 
 from __future__ import annotations
 

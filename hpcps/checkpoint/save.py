@@ -1,7 +1,7 @@
 """Saves checkpoints, on the first server: decides when, and then runs `Saver._write`.
 
 A checkpoint begins at a *safe point*, where all workers are between two steps: before a batch, before an epoch of the
-script, or at the end of training. ``writer.py`` shows what workers and servers do until their files are written.
+script, or at the end of training. ``feature.py`` shows what workers and servers do until their files are written.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The worker's part of a checkpoint: counters, RNG state, buffers, parameter groups, and the script's own objects.
 
 To add a field, write it in `ScriptState._pack` and read it in `ScriptState.restore`, with a default for checkpoints
-that lack it. Parameters and optimizer state are in ``update_state.py``, the rest of the models in ``model_state.py``.
+that lack it. The models and the optimizer state are in ``update_state.py``.
 """
 
 from __future__ import annotations
@@ -17,10 +17,9 @@ from hpcps.checkpoint.export import describe_modules
 from hpcps.checkpoint.export_file import as_bytes
 from hpcps.checkpoint.hooks import SnapshotHooks
 from hpcps.checkpoint.hyperparameters import NOT_RESTORED, check_hyperparameters, check_schedulers, list_hyperparameters
-from hpcps.checkpoint.model_state import ModelState
 from hpcps.checkpoint.replay import RANDOM, Values
 from hpcps.checkpoint.staging import ShardStage
-from hpcps.checkpoint.update_state import publish_edits, restore_update, save_update
+from hpcps.checkpoint.update_state import ModelState, publish_edits, restore_update, save_update
 from hpcps.checkpoint.warm_start import WarmStart
 from hpcps.core.names import plain_name
 from hpcps.errors import ConfigError

@@ -123,8 +123,8 @@ def _events(out: Path, *, began_s: float) -> RunEvents:
 
 
 def _compare(baseline: RunEvents, ours: RunEvents, *, name: str) -> None:
-    from hpcps.telemetry.checks import compare_throughput
     from hpcps.telemetry.gradient_check import check_gradients, check_replicas, doubt
+    from hpcps.telemetry.summary import compare_throughput
 
     throughput = compare_throughput(baseline, ours, name=name)
     expected = _recordings(baseline)

@@ -142,8 +142,6 @@ def _train(directory: Path, num_epochs: int, speeds: tuple[float, ...]) -> dict[
 
 
 def _table(results: Mapping[str, Result], speeds: Sequence[float]) -> str:
-    from hpcps.telemetry.summary import s_star_of_speeds
-
     rows = [("", "samples/s", "vs DDP", "total time", "test accuracy", "local batch sizes")]
     for name, result in results.items():
         rows.append(
@@ -158,7 +156,8 @@ def _table(results: Mapping[str, Result], speeds: Sequence[float]) -> str:
         )
     lines = [f"{row[0]:<16}{''.join(f'{cell:>15}' for cell in row[1:-1])}   {row[-1]}" for row in rows]
     if speeds:
-        note = f"Emulated worker speeds {_join(speeds)}: balancing can gain at most {s_star_of_speeds(speeds):.2f}x."
+        s_star = sum(speeds) / len(speeds) / min(speeds)
+        note = f"Emulated worker speeds {_join(speeds)}: balancing can gain at most {s_star:.2f}x."
     else:
         note = "Real worker speeds. The model is tiny, so latency counts more here than in a real job."
     timing = "Throughput is measured after the warm-up; the total time includes it."
@@ -168,9 +167,8 @@ def _table(results: Mapping[str, Result], speeds: Sequence[float]) -> str:
 
 def _write_report(directory: Path) -> str:
     """Write the report of the sync run; returns a line that says where it is, or how to get it."""
-    from hpcps.telemetry.figures import DiagnosedRun
     from hpcps.telemetry.reader import read_run
-    from hpcps.telemetry.report import make_page
+    from hpcps.telemetry.report import DiagnosedRun, make_page
     from hpcps.telemetry.summary import diagnose
 
     run = read_run(directory / "sync")

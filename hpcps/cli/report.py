@@ -60,8 +60,7 @@ def main(arguments: Sequence[str]) -> int:
         found = [{"run": str(run.folder), **each.as_dict()} for run, each in zip(runs, diagnoses, strict=True)]
         print(json.dumps(found, indent=2))
         return 0
-    from hpcps.telemetry.figures import DiagnosedRun
-    from hpcps.telemetry.report import make_page, make_text
+    from hpcps.telemetry.report import DiagnosedRun, make_page, make_text
 
     names = [folder.resolve().name for folder in options.runs]
     if len(set(names)) < len(names):

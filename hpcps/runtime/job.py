@@ -13,6 +13,7 @@ from hpcps.checkpoint.client import CheckpointClient
 from hpcps.core.config import RunConfig
 from hpcps.core.events import SummaryEvent
 from hpcps.core.layout import Roles
+from hpcps.core.paths import absolute_path
 from hpcps.errors import ConfigError, DataError
 from hpcps.runtime.interpreter import exit_code
 from hpcps.telemetry.event_log import EventLog
@@ -196,9 +197,8 @@ class Job:
             raise ConfigError(
                 "cannot save the job: there is no DistributedOptimizer yet; write job.checkpoint(...) after it is made"
             )
-        self.checkpoints.configure(
-            folder, every=str(every), keep=keep, objects=kept, start_from=start_from, keep_best=keep_best
-        )
+        wanted = {"every": str(every), "keep": keep, "keep_best": keep_best, "start_from": absolute_path(start_from)}
+        self.checkpoints.configure(folder, kept, wanted)
         return self.checkpoints.resume()
 
     def autocast(self) -> AbstractContextManager[object]:

@@ -13,8 +13,8 @@ import pytest
 from checkpoint_scripts import NUM_SAMPLES, config_of, made, steps, train
 from ranks import run_ranks
 
+from hpcps.checkpoint.feature import CheckpointWriter
 from hpcps.checkpoint.reader import CheckpointReader
-from hpcps.checkpoint.writer import CheckpointWriter
 from hpcps.errors import ConfigError, StorageError
 from hpcps.runtime.job import Job
 

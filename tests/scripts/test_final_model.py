@@ -19,7 +19,7 @@ from torch.optim import lr_scheduler
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, TensorDataset
 
 import hpcps.torch as ht
-from hpcps.checkpoint import writer
+from hpcps.checkpoint import feature
 from hpcps.checkpoint.directory import CheckpointDirectory
 from hpcps.cli.main import main
 from hpcps.core.config import CheckpointConfig, CommConfig, RunConfig
@@ -187,8 +187,8 @@ def test_the_first_worker_alone_loads_the_best_rows(tmp_path: Path, mode: str, e
 
 
 def test_an_unchanged_model_is_written_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    written, write = [], writer.write_file
-    monkeypatch.setattr(writer, "write_file", lambda path, arrays: written.append(path) or write(path, arrays))
+    written, write = [], feature.write_file
+    monkeypatch.setattr(feature, "write_file", lambda path, arrays: written.append(path) or write(path, arrays))
     for _ in range(2):
         run(tmp_path, plain, num_workers=2)
     assert len(written) == 1
@@ -199,7 +199,7 @@ def test_an_unchanged_model_is_written_once(tmp_path: Path, monkeypatch: pytest.
 def test_a_final_checkpoint_is_tried_twice_and_then_fails_the_job(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str, num_faults: int
 ) -> None:
-    faults, write, ends = [fault] * num_faults, writer.write_file, []
+    faults, write, ends = [fault] * num_faults, feature.write_file, []
 
     def write_badly(path: Path, arrays: Any) -> Any:
         facts = write(path, arrays)
@@ -209,7 +209,7 @@ def test_a_final_checkpoint_is_tried_twice_and_then_fails_the_job(
             path.write_bytes(bytes(facts.num_bytes))
         return facts
 
-    monkeypatch.setattr(writer, "write_file", write_badly)
+    monkeypatch.setattr(feature, "write_file", write_badly)
     if num_faults == 1:
         run(tmp_path, lambda script: ends.append(plain(script)))
         assert_equal(exported(tmp_path), ends[0])

@@ -11,9 +11,8 @@ from made_runs import made_run, recorded
 from hpcps.core.cluster import HostLink
 from hpcps.core.events import NetworkEvent, PathEvent
 from hpcps.core.units import format_seconds
-from hpcps.telemetry.figures import DiagnosedRun
 from hpcps.telemetry.reader import read_run
-from hpcps.telemetry.report import make_text
+from hpcps.telemetry.report import DiagnosedRun, make_text
 from hpcps.telemetry.summary import diagnose
 
 SPEEDS = (300, 100, 300, 100)

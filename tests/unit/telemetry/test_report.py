@@ -20,7 +20,7 @@ from hpcps.errors import DataError
 from hpcps.telemetry.diagnosis import SETTLE_STEPS, WorkerTimes
 from hpcps.telemetry.event_log import EventLog
 from hpcps.telemetry.reader import read_run
-from hpcps.telemetry.summary import diagnose, s_star_of_speeds
+from hpcps.telemetry.summary import diagnose
 
 Fields = dict[str, Any]
 times = partial(WorkerTimes, push_bytes=12, pull_bytes=40)
@@ -190,13 +190,6 @@ def test_a_run_without_steps_is_an_error(tmp_path: Path) -> None:
     write(tmp_path, 0, [counters(0, 0.0, 0)])
     with pytest.raises(DataError, match="got no step with samples"):
         diagnose(read_run(tmp_path))
-
-
-@pytest.mark.parametrize(
-    ("speeds", "expected"), [((3, 2, 1, 1), 1.75), ((2, 2, 2, 1, 1, 1), 1.5), ((5, 5), 1.0), ((4,), 1.0)]
-)
-def test_s_star_of_speeds(speeds: tuple[float, ...], expected: float) -> None:
-    assert s_star_of_speeds(speeds) == pytest.approx(expected)
 
 
 @pytest.mark.slow

@@ -35,7 +35,7 @@ def test_one_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     page = (folder / "report.html").read_text()
     assert stat.S_IMODE((folder / "report.html").stat().st_mode) == 0o600
     assert "&lt;b&gt;run" in page and "<b>run" not in page
-    assert page.count("<svg") == 7, "all but staleness, which sync mode has not"
+    assert page.count("<svg") == 6, "all but staleness, which sync mode has not"
     assert not re.search(r'<script|<link|<img|@import|(href|src)="[^#]', page), "it loads something"
 
 

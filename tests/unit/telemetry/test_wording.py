@@ -9,8 +9,7 @@ from made_runs import made_run
 from hpcps.core.config import EmulateConfig, RunConfig
 from hpcps.core.events import ExchangeEvent
 from hpcps.core.units import counted, format_bit_rate, format_number
-from hpcps.telemetry.checks import gain
-from hpcps.telemetry.summary import diagnose
+from hpcps.telemetry.summary import diagnose, gain
 
 SPEEDS = (300, 100, 100, 100)
 
