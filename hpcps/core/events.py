@@ -191,6 +191,7 @@ class ProgressEvent(Event, frozen=True, kw_only=True):
         done_frac: fraction of all samples that are done; None: unknown.
         left_s: estimated remaining time; None: unknown.
         staleness: maximum staleness in versions; 0 with a single group.
+        guard_level: sync level, in stored runs only; see `GuardEvent`.
         ideal_samples_per_s: throughput if all workers computed all the time; 0: not known yet.
         s_star: step time with equal batch sizes over that with optimal ones.
         verdict: the bottleneck diagnosis, in a few words.
@@ -204,6 +205,7 @@ class ProgressEvent(Event, frozen=True, kw_only=True):
     done_frac: float | None = None
     left_s: float | None = None
     staleness: int = 0
+    guard_level: int = 0
     ideal_samples_per_s: float = 0.0
     s_star: float = 1.0
     verdict: str = ""

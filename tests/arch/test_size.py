@@ -17,7 +17,7 @@ BUDGETS = {
     "comm": 651,
     "compression": 369,
     "coordinator": 2035,
-    "core": 2096,
+    "core": 2097,
     "ddp": 4332,
     "demo": 143,
     "embedding": 2978,
