@@ -282,17 +282,16 @@ class CoordinatorService:
     def _report(self, event: Event) -> None:
         self._events.write(event)
         self._progress.evidence.note(event)
-        if not isinstance(event, SharesEvent):
+        if isinstance(event, SharesEvent):
+            is_unequal = max(event.counts) > min(event.counts) + 1  # the sizes start equal
+            if (event.counts != self._sizes.counts) if self._sizes else is_unequal:
+                self._sizes = event
+                self._show_sizes()
+        elif not (isinstance(event, ScriptEvent) and event.warning):  # the first worker has logged a warning
             quiet = isinstance(event, TopologyEvent) and not event.uplink_bytes_per_s
-            quiet |= isinstance(event, ScriptEvent) and bool(event.warning)  # the first worker has logged it
             # The event of the exchange that follows says the same, and more.
             quiet |= isinstance(event, PathEvent) and event.what == "reduction" and event.chosen != "torch"
             if event.name == "exchange":  # new groups plan it again
                 quiet = str(event) == self._exchange
                 self._exchange = str(event)
             logger.log(DETAIL if quiet else _LEVELS.get(event.name, logging.INFO), "%s", event)
-            return
-        is_unequal = max(event.counts) > min(event.counts) + 1  # the sizes start equal
-        if (event.counts != self._sizes.counts) if self._sizes else is_unequal:
-            self._sizes = event
-            self._show_sizes()

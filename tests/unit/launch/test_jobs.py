@@ -445,12 +445,12 @@ def test_the_steps_of_a_ddp_script_count_as_progress_but_not_forever(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("trains", "num_attempts"), [(1, 4), (0, 2)])
-def test_a_ddp_script_is_restarted_while_it_trains(slurm, monkeypatch, capsys, trains, num_attempts):
+def test_a_ddp_script_is_restarted_while_it_trains(slurm, monkeypatch, trains, num_attempts):
     (slurm / "srun").write_text(f"#!{sys.executable}\n{REPORTING_JOB.format(trains=trains, code=1)}")
     for name, value in PART.items():
         monkeypatch.setenv(name, value)
     assert main(["launch", "--restarts=3", "--ddp", "train.py"]) == 1
-    assert capsys.readouterr().err.count("hpcps run") == num_attempts
+    assert len((slurm / "attempts").read_text()) == num_attempts
 
 
 @pytest.mark.slow
@@ -469,6 +469,8 @@ import os, sys
 if "--mpi=list" not in sys.argv:
     from hpcps.runtime.supervisor_protocol import ADDRESS_VARIABLE, Status, connect
 
+    with open("attempts", "a") as file:
+        file.write(".")
     connect(os.environ[ADDRESS_VARIABLE]).send(Status(num_steps={trains}))
     sys.exit({code})
 """
