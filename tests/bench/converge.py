@@ -7,6 +7,7 @@ tests/net/netns.sh; hpcps has a server too. For a seed, all contestants have the
     converge_lossless_TASK_ppm  distance of the final weights from those of one process, over the distance that these
                                 moved in training; parts per million
     converge_int8_TASK          final validation loss with int8 over that of one process; the worst of the seeds
+    converge_speed_TASK         DDP's time to the loss over that of lossless sync mode
 
 The table has the time until the validation loss is within 1 % of the final one of one process, for the first seed. It
 counts from the first step, so it includes the steps in which hpcps measures speeds. The text is not part of the project
@@ -35,6 +36,7 @@ from storing import Round, Store, add_store_option
 DDP = ("ddp", "ddp-fp16", "ddp-powersgd")
 CONTESTANTS = (*DDP, "lossless", "int8")
 LOSS_BAR = 1.01
+SPEED_BAR = 1.2
 ROUNDING_BAR_PPM = 100.0
 """On the flights, rounding alone can exceed this: plain torch gives 0.3 to 200, depending on how it splits the batches.
 The fp16 hook gives 85,000."""
@@ -56,10 +58,13 @@ def run_task(name: str, out: Path, args: argparse.Namespace) -> None:
     with open_lab():
         shape_links([task.link_mbit] * (1 + len(SPEEDS)))
         for contestant, seeds in (("lossless", 1), ("int8", args.seeds)):
+            if contestant not in args.contestants:
+                continue
             flags, log = HPCPS_FLAGS[contestant].split(), out / f"{contestant}.log"
             run_hpcps(flags, script(contestant, seeds=seeds), log, num_workers=len(SPEEDS), limit_s=LIMIT_S)
         hosts = [(f"hpcps-{node + 1}", 1) for node in range(len(SPEEDS))]
-        run_ranks(hosts, ["python", *script(*DDP)], out / "ddp.log", limit_s=LIMIT_S)
+        if baselines := [each for each in DDP if each in args.contestants]:
+            run_ranks(hosts, ["python", *script(*baselines)], out / "ddp.log", limit_s=LIMIT_S)
 
 
 def seconds_to(curve: Sequence[tuple[float, float]], target: float) -> float | None:
@@ -74,7 +79,7 @@ def seconds_to(curve: Sequence[tuple[float, float]], target: float) -> float | N
 
 def stored_values(out: Path) -> Round:
     """Of the first seed. A run that never reaches the loss counts with its whole time."""
-    curves = {name: torch.load(out / f"{name}-0.pt", weights_only=True)["curve"] for name in ("alone", *CONTESTANTS)}
+    curves = {path.stem[:-2]: torch.load(path, weights_only=True)["curve"] for path in sorted(out.glob("*-0.pt"))}
     target = LOSS_BAR * curves.pop("alone")[-1][1]
     found = {}
     for name, curve in curves.items():
@@ -90,23 +95,30 @@ def judge(name: str, out: Path, num_seeds: int) -> tuple[list[str], list[Figure]
     runs = {path.stem: torch.load(path, weights_only=True) for path in out.glob("*.pt")}
     losses = {run: each["curve"][-1][1] for run, each in runs.items()}
     rows = [f"{name:<13}{'one process':<14}{losses['alone-0']:>11.5f}"]
-    for contestant in CONTESTANTS:
+    for contestant in (each for each in CONTESTANTS if f"{each}-0" in runs):
         curve = runs[f"{contestant}-0"]["curve"]
         reached_s = seconds_to(curve, LOSS_BAR * losses["alone-0"])
         reached = "never" if reached_s is None else f"{reached_s:.1f}"
         rows.append(f"{name:<13}{contestant:<14}{curve[-1][1]:>11.5f}{reached:>15}{curve[-1][0]:>14.1f}")
-    alone = runs["alone-0"]
-    apart = float(torch.dist(runs["lossless-0"]["final"], alone["final"]) / torch.dist(alone["final"], alone["first"]))
-    worst = torch.tensor([losses[f"int8-{seed}"] / losses[f"alone-{seed}"] for seed in range(num_seeds)]).max()
-    return rows, [
-        Figure(name=f"converge_lossless_{name}_ppm", value=1e6 * apart, bar=ROUNDING_BAR_PPM, at_most=True),
-        Figure(name=f"converge_int8_{name}", value=float(worst), bar=LOSS_BAR, at_most=True),
-    ]
+    figures = []
+    if "lossless-0" in runs:
+        alone = runs["alone-0"]
+        apart = torch.dist(runs["lossless-0"]["final"], alone["final"]) / torch.dist(alone["final"], alone["first"])
+        figure = f"converge_lossless_{name}_ppm"
+        figures.append(Figure(name=figure, value=1e6 * float(apart), bar=ROUNDING_BAR_PPM, at_most=True))
+    if "int8-0" in runs:
+        worst = torch.tensor([losses[f"int8-{seed}"] / losses[f"alone-{seed}"] for seed in range(num_seeds)]).max()
+        figures.append(Figure(name=f"converge_int8_{name}", value=float(worst), bar=LOSS_BAR, at_most=True))
+    if (found := stored_values(out)).keys() >= {"ddp", "lossless"}:
+        speed = found["ddp"]["seconds"] / found["lossless"]["seconds"] * found["lossless"]["is_reached"]
+        figures.append(Figure(name=f"converge_speed_{name}", value=speed, bar=SPEED_BAR))
+    return rows, figures
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Train on real data over a network of namespaces, beside torch DDP.")
     parser.add_argument("--tasks", type=some_of(TASKS), default="all", help=f"all, or of {','.join(TASKS)}")
+    parser.add_argument("--contestants", type=some_of(CONTESTANTS), default="all", help=f"of {','.join(CONTESTANTS)}")
     parser.add_argument("--seeds", type=int, default=3, help="runs with int8, and of one process")
     parser.add_argument("--steps", type=int, default=0, help="of a run; 0: the task's own")
     parser.add_argument("--tuned", action="store_true", help="give DDP local batch sizes in proportion to the speeds")
