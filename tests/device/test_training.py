@@ -161,7 +161,7 @@ def test_the_script_has_a_default_device(num_workers: int, both_places: str) -> 
     """It is the script's alone: what hpcps keeps on the host stays there, and a server in the same process too."""
 
     def worker(job: Job) -> list[Any]:
-        with torch.device(KIND, job.worker_index):
+        with torch.device(KIND, job.worker_index % accelerator().device_count()):
             found = train(job, KIND, CHANGES["clips by the optimizer"], kind=torch.optim.NAdam)
             assert isinstance(job.mean(torch.ones(()).item()), float)
             return found

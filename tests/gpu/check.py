@@ -34,6 +34,8 @@ sys.path[:0] = [str(ROOT), str(HERE)]
 
 LIMIT_S = 590
 """All parts together; the tests come last, and get what is left."""
+JOB_LIMIT_S = 60
+"""Each job of `run_paths`, so that one that hangs leaves time for the others."""
 CPU_LIMIT_S = 900
 """The tests without a GPU."""
 PATHS = {
@@ -86,10 +88,12 @@ def run(what: str, words: list[str], until_s: float, **settings: str) -> int:
     """Run a program from the top of the project; its exit status, 124 if it is not done by then."""
     print(f"gpu-check: {what}", flush=True)
     begin = time.perf_counter()
-    limit_s = max(0.0, until_s - begin)
+    search = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))  # hpcps need not be installed
+    process = subprocess.Popen(words, cwd=ROOT, env={**os.environ, "PYTHONPATH": search, **settings})
     try:
-        code = subprocess.run(words, cwd=ROOT, env={**os.environ, **settings}, timeout=limit_s, check=False).returncode
+        code = process.wait(max(0.0, until_s - begin))
     except subprocess.TimeoutExpired:
+        process.terminate()  # a launcher that is killed leaves its ranks on the GPU
         code = 124
     print(f"gpu-check: {what}: exit {code} after {time.perf_counter() - begin:.0f} s", flush=True)
     return code
@@ -98,7 +102,7 @@ def run(what: str, words: list[str], until_s: float, **settings: str) -> int:
 def run_tests(until_s: float) -> int:
     # not the project's own options, which need plugins
     words = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-o", "addopts=-rs"]
-    words += ["-n", str(min(4, os.cpu_count() or 1))] if importlib.util.find_spec("xdist") else []
+    words += ["-n", str(min(8, os.cpu_count() or 1))] if importlib.util.find_spec("xdist") else []
     kernels = run("tests/gpu", [*words, str(HERE)], until_s)
     return run("tests/device", [*words, str(ROOT / "tests" / "device")], until_s) or kernels
 
@@ -109,12 +113,15 @@ def run_paths(until_s: float) -> list[str]:
         print("gpu-check: NCCL and MPI's paths left out: mpi4py is not installed", flush=True)
         return []
     launch = [sys.executable, "-m", "hpcps", "launch", "-n", "3", "--server-num", "1"]
-    search = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))
     script = str(HERE / "pooled_batch.py")
     jobs = {what: [*flags, script] for what, flags in PATHS.items()}
     for what, (reduce, *habits) in DDP_JOBS.items():
         jobs[what] = ["--ddp", "--set", f"comm.reduce={reduce}", str(DDP_SCRIPT), *habits]
-    return [what for what, words in jobs.items() if run(what, [*launch, *words], until_s, PYTHONPATH=search)]
+    return [
+        what
+        for what, words in jobs.items()
+        if run(what, [*launch, *words], min(until_s, time.perf_counter() + JOB_LIMIT_S))
+    ]
 
 
 def build(until_s: float) -> int:
