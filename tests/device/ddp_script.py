@@ -1,6 +1,6 @@
 """A DDP script for two workers whose devices have speeds 3:1. Its arguments name habits that wait for the other worker.
 
-It runs on GPUs with NCCL (gloo if there is only one), or else on the mock device in simulated time, which no load on
+It runs on GPUs with NCCL (or ``gloo``), or else on the mock device in simulated time, which no load on
 the host affects. It fails unless the rows end within 2 of 48:16 and the parameters equal those of one process.
 With ``micro_batches`` whole micro-batches travel through the process group, and must end at 6:2.
 """
@@ -44,7 +44,9 @@ def start_gpu() -> tuple[torch.device, Callable[[float], None]]:
     """Return the device, and a function that keeps its stream busy for some seconds."""
     device = torch.device("cuda", int(os.environ["LOCAL_RANK"]) % torch.cuda.device_count())
     torch.cuda.set_device(device)
-    dist.init_process_group("nccl" if torch.cuda.device_count() > 1 else "gloo")
+    if torch.cuda.device_count() == 1:  # NCCL refuses two ranks on a GPU, unless they pass for separate hosts
+        os.environ["NCCL_HOSTID"] = f"rank{RANK}"
+    dist.init_process_group("gloo" if "gloo" in HABITS else "nccl")
     num_cycles = 500_000_000
     events = [torch.cuda.Event(enable_timing=True) for _ in range(2)]
     for event in events:  # the first spin raises the GPU's clock rate

@@ -34,20 +34,26 @@ sys.path[:0] = [str(ROOT), str(HERE)]
 
 LIMIT_S = 590
 """All parts together; the tests come last, and get what is left."""
-JOB_LIMIT_S = 60
+JOB_LIMIT_S = 45
 """Each job of `run_paths`, so that one that hangs leaves time for the others."""
 CPU_LIMIT_S = 900
 """The tests without a GPU."""
 PATHS = {
-    "the default path, NCCL with several GPUs": [],
-    "NCCL or the host, optimizer on the servers": ["--optimizer-on", "servers"],
+    "the default path": [],
+    "optimizer on the servers": ["--optimizer-on", "servers"],
     "two hops, summed by the host": ["--set", "comm.reduce=servers", "--set", "comm.intra_node_reduce=host"],
     "MPI's allreduce, GPU-aware if the library is": ["--set", "comm.reduce=mpi"],
-    "NCCL as across hosts, or MPI with one GPU": ["--set", "comm.reduce=torch"],
     "one-sided pushes": ["--optimizer-on", "servers", "--comm-mode", "rma"],
 }
 """The flags of each job that must equal plain PyTorch. Ranks on threads, as in tests/device, have no MPI or NCCL."""
+NCCL_PATHS = {
+    "NCCL within a host": [],
+    "NCCL as across hosts": ["--set", "comm.reduce=torch"],
+    "NCCL, optimizer on the servers": ["--optimizer-on", "servers"],
+}
+"""Those that must also use NCCL, on any number of GPUs."""
 DDP_JOBS = {
+    "a DDP script on gloo": ("torch", "gloo", "item"),
     "a DDP script with SyncBatchNorm and a scaler": ("torch", "SyncBatchNorm", "scaler", "item"),
     "a DDP script that accumulates, reduced by hpcps": ("servers", "accumulation", "all_reduce", "item"),
     "a DDP script whose micro-batches move": ("torch", "micro_batches"),
@@ -115,6 +121,7 @@ def run_paths(until_s: float) -> list[str]:
     launch = [sys.executable, "-m", "hpcps", "launch", "-n", "3", "--server-num", "1"]
     script = str(HERE / "pooled_batch.py")
     jobs = {what: [*flags, script] for what, flags in PATHS.items()}
+    jobs |= {what: [*flags, script, "nccl"] for what, flags in NCCL_PATHS.items()}
     for what, (reduce, *habits) in DDP_JOBS.items():
         jobs[what] = ["--ddp", "--set", f"comm.reduce={reduce}", str(DDP_SCRIPT), *habits]
     return [
