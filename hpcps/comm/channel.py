@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 import struct
 import time
+from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -101,6 +102,7 @@ class Channel(Inbox):
         self._discards = False
         self._reads_device: bool | None = None
         self._push_queues = [PacedQueue(max_inflight_pushes) for _ in servers]
+        self._bulk_queues: dict[int, PacedQueue] = defaultdict(partial(PacedQueue, 1))
         self._pushes = [LinkMeter() for _ in servers]
         self._responses = [LinkMeter() for _ in servers]
         if self.rank in workers:
@@ -237,13 +239,20 @@ class Channel(Inbox):
         self.transport.call(partial(send, partial(self.finish, handle)))
         return handle
 
-    def bulk(self, rank: int, head: bytes, body: Array, *, then: Callable[[], None] | None = None) -> None:
-        """Send a bulk message of any size to another rank.
+    def bulk(
+        self, rank: int, head: bytes, body: Array, *, then: Callable[[], None] | None = None, blocks: bool = False
+    ) -> None:
+        """Send a bulk message of any size to another rank. With ``blocks``, later ones wait until that releases it.
 
         Bulk messages of one pair of ranks arrive in order. The channel owns the body until it calls ``then``.
         """
         self._check_receiver(rank, "bulk")
-        self.transport.call(partial(self.transport.send, rank, Tag.BULK, head, _bytes(body), then or nothing))
+
+        def start(released: Callable[[], None]) -> None:
+            on_release = released if blocks else nothing
+            self.transport.send(rank, Tag.BULK, head, _bytes(body), then or nothing, released=on_release)
+
+        self.transport.call(partial(self._bulk_queues[rank].add, blocks, start))
 
     def borrow(self, rank: int, num_bytes: int) -> tuple[Bytes, Callable[[], None]]:
         """Return an uninitialized body for one bulk message to ``rank``, and the ``then`` callback that frees it."""

@@ -16,7 +16,7 @@ from typing import Any, TypeAlias
 import msgspec
 import numpy as np
 
-from hpcps.comm.channel import Array, BulkMessage, Bytes
+from hpcps.comm.channel import Array, BulkMessage, Bytes, RequestHandle
 from hpcps.core.codecs import Codec
 from hpcps.core.units import MiB
 from hpcps.embedding.banks import NO_IDS, BankIds, count_ids, make_banks, split_body, split_rows
@@ -31,6 +31,7 @@ from hpcps.embedding.protocol import (
     pack_rows,
     unpack_rows,
 )
+from hpcps.embedding.rounds import PushRounds
 from hpcps.embedding.row_codec import decode_rows, encode_rows, gradient_codec, rows_bytes
 from hpcps.kernels.reference.rows import Ids
 from hpcps.protocol.batch_messages import RowMigrationRequest
@@ -99,6 +100,7 @@ class RowClient:
             self._router = RowRouter(client.config.routing, rates, row_bytes=row_bytes)
         self._pending: dict[int, Request] = {}
         """By request number."""
+        self._rounds = PushRounds(client, tables)
         client.control.on_bulk = self._on_bulk
 
     @property
@@ -168,6 +170,13 @@ class RowClient:
         self._client.control.wait("rows of embedding tables", until=lambda: not request.num_missing)
         return self._pending.pop(request.number).results
 
+    def share_prefetches(self) -> list[RequestHandle]:
+        """Start telling the group which rows this worker needs after the next step. Collective over the group."""
+        return self._rounds.share({each.number: each.ids for each in self._prefetches()})
+
+    def _prefetches(self) -> list[Request]:
+        return [each for each in self._pending.values() if each.clock is None]
+
     def push(
         self,
         gradients: Mapping[int, Sequence[tuple[Ids, Array]]],
@@ -186,7 +195,6 @@ class RowClient:
             options: the numeric optimizer options of each table.
             renews: this is the last step before the prefetched rows are needed, so refresh them.
         """
-        self._num_pushes[self._clock.generation] += 1
         self._num_steps += 1
         header = RowGradients(
             clock=self._clock,
@@ -200,10 +208,22 @@ class RowClient:
         by_table = {table: [own for own, _ in pairs] for table, pairs in gradients.items()}
         ids = [bank.concat(by_table) for bank in self._banks]
         rows = [[own for table in bank.tables for _, own in gradients.get(table, ())] for bank in self._banks]
-        for rank, places in zip(self._servers, self._split_by_server(ids), strict=True):
-            self._send_gradients(rank, header, ids=ids, rows=rows, places=places)
-        for each in self._pending.values():
-            if renews and each.clock is None:
+        rounds = self._rounds.split(ids) if renews else []
+        needed = [each for each in self._prefetches() if rounds and each.number in self._rounds.requests]
+        for index, masks in enumerate(rounds or [[]]):
+            self._num_pushes[self._clock.generation] += 1
+            header = msgspec.structs.replace(header, clock=self._clock, continues=index > 0)
+            num_left = len(rounds) - 1 - index
+            for each in needed:
+                if num_left:
+                    self._send_request(each, early=num_left > 1, is_refresh=True)
+                else:
+                    each.clock = self._clock
+            # The last round must not take the server's link from other members' earlier ones.
+            for rank, places in zip(self._servers, self._split_by_server(ids, masks), strict=True):
+                self._send_gradients(rank, header, ids=ids, rows=rows, places=places, blocks=num_left == 1)
+        if renews:
+            for each in self._prefetches():
                 self._send_request(each, is_refresh=True)
         if self._router and self._proposed is None and (found := self._router.end_step(time.monotonic())):
             self._proposed, reason = found
@@ -272,15 +292,24 @@ class RowClient:
         """Wait until all steps of this worker's group are applied."""
         self.look_up({})
 
-    def _split_by_server(self, ids: Sequence[BankIds]) -> list[_Places]:
-        """Split ids by owning server."""
+    def _split_by_server(self, ids: Sequence[BankIds], masks: Sequence[Array] = ()) -> list[_Places]:
+        """Split ids by owning server; with a mask for each bank, only those that it selects."""
         if len(self._servers) == 1:
-            return [[None] * len(ids)]
+            return [[np.flatnonzero(mask) for mask in masks] if masks else [None] * len(ids)]
         owners = [owners_of(each.ids, self._partition) for each in ids]
+        for own, mask in zip(owners, masks, strict=False):
+            own[~mask] = len(self._servers)
         return [[np.flatnonzero(own == server) for own in owners] for server in range(len(self._servers))]
 
     def _send_gradients(
-        self, rank: int, header: RowGradients, *, ids: Sequence[BankIds], rows: list[list[Array]], places: _Places
+        self,
+        rank: int,
+        header: RowGradients,
+        *,
+        ids: Sequence[BankIds],
+        rows: list[list[Array]],
+        places: _Places,
+        blocks: bool,
     ) -> None:
         """Send a server the ids and gradients at the given places. ``rows`` has the pieces of each bank's matrix."""
         chosen = list(map(BankIds.select, ids, places))
@@ -296,7 +325,7 @@ class RowClient:
             elif part.size:
                 part[:] = encode_rows(gradient_codec(bank.codec), _gather(pieces, own).ravel(), bank.dim)
         head = pack_rows(msgspec.structs.replace(header, counts=count_ids(chosen)))
-        self._client.channel.bulk(rank, head, body, then=then)
+        self._client.channel.bulk(rank, head, body, then=then, blocks=blocks)
 
     def _on_bulk(self, bulk: BulkMessage) -> None:
         """Handle a server's response. A refresh always arrives after the first response to its request."""

@@ -7,13 +7,13 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcps.embedding.client import Ids
+from hpcps.embedding.client import Ids, RowClient
 from hpcps.embedding.specs import TrainedTable
 from hpcps.embedding.weight import is_gradient_cleared, mark_gradient
 from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.gradient.hooks import GradientHooks
 from hpcps.torch.gradient.values import has_values
-from hpcps.worker.client import Array
+from hpcps.worker.client import Array, RequestHandle
 
 __all__ = ["RowGradients"]
 
@@ -38,15 +38,17 @@ class RowGradients(GradientHooks):
     Args:
         dense: the dense gradients.
         tables: all tables of the job.
+        client: pushes the gradients.
 
     Attributes:
         incomplete: dense parameters whose gradient was added to an applied one, whose row gradients are gone.
     """
 
-    def __init__(self, dense: GroupGradients, tables: Sequence[TrainedTable]) -> None:
+    def __init__(self, dense: GroupGradients, tables: Sequence[TrainedTable], client: RowClient) -> None:
         self.incomplete: set[int] = set()
         self._dense = dense
         self._tables = tables
+        self._client = client
         self._numbers = range(len(tables))
         self._rows: list[_Rows] = []
         self._carried: list[_Rows] = []
@@ -78,6 +80,9 @@ class RowGradients(GradientHooks):
         self._carried = carried
         if not kept:
             self.incomplete = set()
+
+    def start_reduce(self) -> list[RequestHandle]:
+        return self._client.share_prefetches() if any(table.is_trained for table in self._tables) else []
 
     def after_reduce(self) -> None:
         for number, table in enumerate(self._tables):

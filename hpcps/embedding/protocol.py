@@ -38,7 +38,7 @@ Token: TypeAlias = Any
 
 
 class Clock(NamedTuple):
-    """A worker's place: the generation of its grouping, its group, and the group's steps in that generation."""
+    """A worker's place: the generation of its grouping, its group, and the group's pushes in that generation."""
 
     generation: int
     group: int
@@ -53,7 +53,7 @@ class RowRequest(msgspec.Struct, frozen=True, kw_only=True, tag=True):
         clock: the steps that the rows must include.
         counts: number of ids per table, in the order of ``banks.py``; the ids follow.
         prefetch: the rows are needed after future steps; those that change until then will be refreshed.
-        refresh: send only the rows that changed since the prefetch with the same number; no ids follow.
+        refresh: send only the rows that changed since the last response with the same number; no ids follow.
         exact: bypass the table's codec.
         stored_only: the tables that give zeros for an id without a stored row.
     """
@@ -101,6 +101,7 @@ class RowGradients(msgspec.Struct, frozen=True, kw_only=True, tag=True):
         num_steps: steps that the member's script has made. Of the members with gradients, the one with the most
             decides the options.
         options: the numeric optimizer options of each table, by name.
+        continues: this is a further round of the previous step, with other rows; see ``rounds.py``.
     """
 
     clock: Clock
@@ -110,6 +111,7 @@ class RowGradients(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     touched: list[bool]
     num_steps: int
     options: list[dict[str, float]]
+    continues: bool = False
 
 
 class TableCall(msgspec.Struct, frozen=True, kw_only=True, tag=True):

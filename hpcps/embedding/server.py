@@ -163,7 +163,7 @@ class RowServer(TableStore, Feature):
     ) -> None:
         """Update a table with the ids and gradients of each member, and add the ids that this evicts."""
         table, spec = self._tables[index], self._specs[index]
-        self._num_steps[index] += 1
+        self._num_steps[index] += not header.continues
         ids = [own for own, _ in members]
         gradients = [rows for _, rows in members]
         if spec.tracks_accesses:
@@ -225,14 +225,15 @@ class RowServer(TableStore, Feature):
         header: RowRequest = request.header
         ids = request.ids
         changed = []
+        key = request.bulk.source, header.number
+        tracked = ids
         if header.refresh:
-            prefetch = self._prefetches.pop((request.bulk.source, header.number))
+            prefetch = self._prefetches.pop(key)
+            tracked = [known for known, _ in prefetch]
             changed = [np.flatnonzero(is_changed[:-1]) for _, is_changed in prefetch]
-            ids = [known.select(places) for (known, _), places in zip(prefetch, changed, strict=True)]
-        elif header.prefetch:  # the last flag takes the place -1 of other ids
-            self._prefetches[request.bulk.source, header.number] = [
-                (own, np.zeros(own.ids.size + 1, bool)) for own in ids
-            ]
+            ids = list(map(BankIds.select, tracked, changed))
+        if header.prefetch:  # the last flag takes the place -1 of other ids
+            self._prefetches[key] = [(own, np.zeros(own.ids.size + 1, bool)) for own in tracked]
         codecs = [Codec.NONE if header.exact else bank.codec for bank in self._banks]
         sizes = [4 * places.size for places in changed]
         sizes += [rows_bytes(codec, each.ids.size, each.bank.dim) for each, codec in zip(ids, codecs, strict=True)]

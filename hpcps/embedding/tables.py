@@ -41,7 +41,7 @@ class Tables(TableContents):
     def __init__(self, tables: Sequence[TrainedTable], steps: Steps, loop: TrainingLoop) -> None:
         super().__init__(tables, steps, loop)
         self._any_trained = self.needs_none_grads = any(table.is_trained for table in tables)
-        self.gradients = RowGradients(steps.gradients, tables)
+        self.gradients = RowGradients(steps.gradients, tables, self._rows)
         self._is_evaluated = False
         """The groups have merged for an evaluation, and have not stepped since."""
         for number, table in enumerate(tables):

@@ -65,6 +65,7 @@ def train(folder: Path, *, num_epochs: int, **settings: object) -> torch.Tensor 
 def test_tables_train_as_in_one_process(
     ranks: Ranks, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str
 ) -> None:
+    monkeypatch.setattr("hpcps.embedding.rounds._ROUND_S", 1e-7)  # over any network, these few rows go in rounds
     monkeypatch.setattr("hpcps.embedding.client.RowClient.gains_by_prefetch", True)  # on one host too
     folder = Path(ranks.comm.bcast(str(tmp_path)))
     got = train(folder, num_epochs=2, server_num=ranks.size // 2, comm={"mode": mode, "deadline_s": 40.0})

@@ -484,7 +484,10 @@ class GroupGradients:
         summary = state.summary(
             facts, present[: reducer.num_shared], batch_id=batch_id, member=member, num_members=len(members)
         )
-        was_sent = reducer.wait([client.allreduce(summary)])
+        handles = [client.allreduce(summary)]
+        for hook in self.hooks:
+            handles += hook.start_reduce()
+        was_sent = reducer.wait(handles)
         lag_s = self._worker.metrics.sync_device() if was_sent else 0.0
         self.waited_s = max(0.0, time.monotonic() - began_s - lag_s)  # the device's lag is compute time
         summed = self.share.note_reduction(state.on_summary(summary, members=members, num_shared=reducer.num_shared))

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, Protocol
 import torch
 
 from hpcps.torch.device.rng import WorkerRng
+from hpcps.worker.client import RequestHandle
 from hpcps.worker.columns import Fields
 
 __all__ = ["GradientHooks", "LoaderBatch", "StepHooks", "Trainer"]
@@ -89,6 +90,10 @@ class GradientHooks:
 
     def before_reduce(self) -> None:
         """Run before the first collective that follows a backward pass."""
+
+    def start_reduce(self) -> list[RequestHandle]:
+        """Start the feature's collectives over the group. The reduction waits for the returned handles."""
+        return []
 
     def after_reduce(self) -> None:
         """Run when ``p.grad`` holds the group's gradient, before the script gets control."""

@@ -12,6 +12,7 @@ from ranks import run_ranks
 from torch import nn
 
 import hpcps.torch as ht
+from hpcps.comm.channel import Channel
 from hpcps.core.config import PartitionConfig, RunConfig
 from hpcps.embedding.banks import make_banks, read_ids
 from hpcps.embedding.client import RowClient
@@ -126,6 +127,16 @@ def test_ids_that_no_hint_has_are_fetched_one_table_at_a_time(caplog, how):
 @pytest.mark.parametrize("how", ["rows", "columns", "request_rows"])
 def test_a_second_step_on_a_batch_sees_the_first(how):
     check_training(how, steps_per_batch=2)
+
+
+@pytest.mark.parametrize("num_workers", [1, 3])
+def test_the_gradients_that_the_next_batch_needs_are_pushed_first(monkeypatch, headers, num_workers):
+    monkeypatch.setattr(Channel, "slowest_link_bytes_per_s", 1e4)
+    monkeypatch.setattr("hpcps.embedding.rounds._BITMAP_FRAC", 10)
+    check_training("rows", num_workers=num_workers)
+    last_rounds = [each.clock.step for each in headers if isinstance(each, RowGradients) and each.continues]
+    refreshes = {each.clock.step for each in headers if isinstance(each, RowRequest) and each.refresh}
+    assert set(last_rounds) - refreshes, "no refresh waits for a step's last round"
 
 
 def test_the_servers_may_update_the_dense_parameters():

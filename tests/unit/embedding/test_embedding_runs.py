@@ -18,6 +18,7 @@ import hpcps.torch as ht
 from hpcps.comm.channel import Channel
 from hpcps.core.config import CompressionConfig, PartitionConfig, RunConfig
 from hpcps.embedding.modules import ServerTable
+from hpcps.embedding.rounds import PushRounds
 from hpcps.errors import ConfigError, DataError
 from hpcps.runtime.job import Job
 from hpcps.worker.control_client import ControlClient
@@ -134,8 +135,12 @@ def test_prefetching_over_slow_links_changes_no_row(monkeypatch: pytest.MonkeyPa
         patches.setattr("hpcps.embedding.client.RowClient.gains_by_prefetch", False)
         expected = run_ranks(worker, num_workers=3, num_servers=2).results[0]
     monkeypatch.setattr(Channel, "slowest_link_bytes_per_s", 1e3)
+    num_rounds = set()
+    split = PushRounds.split
+    monkeypatch.setattr(PushRounds, "split", lambda *args: num_rounds.add(len(rounds := split(*args))) or rounds)
     found = run_ranks(worker, num_workers=3, num_servers=2, faults=Faults(seed=1, delay_s=0.002)).results[0]
     assert torch.equal(found, expected)
+    assert num_rounds == {0, 5}
 
 
 @pytest.mark.slow
