@@ -29,6 +29,7 @@ __all__ = [
     "choose_codec",
     "codec_of_responses",
     "codec_of_rows",
+    "default_codec",
 ]
 
 AUTO = "auto"
@@ -91,6 +92,11 @@ class CodecRules:
                     )
                 return text
         return "none"
+
+
+def default_codec(sync_mode: str) -> str:
+    """Return the codec of a job without rules. Sync mode stays exact."""
+    return "none" if sync_mode == "sync" else AUTO
 
 
 def choose_codec(config: CompressionConfig, numel: int, dtype: str, link_bytes_per_s: float) -> CodecSpec:

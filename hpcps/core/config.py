@@ -40,6 +40,7 @@ __all__ = [
     "StalenessConfig",
     "TablesConfig",
     "WindowConfig",
+    "period_in",
 ]
 
 Count: TypeAlias = Annotated[int, Meta(ge=1)]
@@ -407,6 +408,11 @@ def _seconds(text: str) -> float:
 MAX_PERIOD = 100_000
 
 
+def period_in(local_steps: str) -> int:
+    """Return the number in a value of ``local_steps``; 0 if it is a word."""
+    return int(local_steps) if re.fullmatch(r"[0-9]{1,9}", local_steps) else 0
+
+
 class CommConfig(Section, frozen=True, kw_only=True):
     """Transport and gradient reduction."""
 
@@ -603,7 +609,7 @@ class RunConfig(Section, frozen=True, kw_only=True):
     @property
     def fixed_period(self) -> int:
         """The number in ``local_steps``; 0 if it has a word."""
-        return int(self.local_steps) if re.fullmatch(r"[0-9]{1,9}", self.local_steps) else 0
+        return period_in(self.local_steps)
 
     @property
     def expected_workers(self) -> int:

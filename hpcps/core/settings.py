@@ -21,7 +21,7 @@ from typing import Any
 
 import msgspec
 
-from hpcps.core.config import MergeConfig, RunConfig
+from hpcps.core.config import RunConfig, period_in
 from hpcps.core.setting_values import Section, Setting, abbreviate, require, settings_in
 from hpcps.core.units import MiB
 from hpcps.errors import ConfigError
@@ -74,9 +74,10 @@ SETTINGS = {each.name: each for kind in (RunConfig, *_SECTIONS.values()) for eac
 
 def _default_floor(values: Mapping[str, Any]) -> float:
     """Only where it was measured (``make bench ONLY=merge``): groups, 8 local steps on, no other outer optimizer."""
-    is_short = re.fullmatch("0*[0-7]", str(values["local_steps"]))
-    has_other = values["merge.outer_lr"] != 1 or values["merge.outer_momentum"]
-    return 0.0 if is_short or has_other or values["sync_mode"] == "async" else MergeConfig().floor
+    has_other = any(values[name] != SETTINGS[name].default for name in ("merge.outer_lr", "merge.outer_momentum"))
+    if has_other or values["sync_mode"] == "async" or 0 < period_in(values["local_steps"]) < 8:
+        return 0.0
+    return float(values["merge.floor"])
 
 
 DERIVED_DEFAULTS: Mapping[str, Callable[[Mapping[str, Any]], object]] = {

@@ -62,8 +62,8 @@ def _advice(gain: float) -> dict[str, object]:
 
 
 def _int8_in_sync_mode(scenario: Scenario, found: Forecast) -> dict[str, object]:
-    compressed = forecast(dataclasses.replace(scenario, codec="int8"))
-    return _advice(found.modes["sync"].seconds / compressed.modes["sync"].seconds)
+    compressed = forecast(dataclasses.replace(scenario, codec="int8"), modes=["sync"])
+    return _advice(found.modes["sync"].seconds / compressed.best_s)
 
 
 def _keeping(ranks: Sequence[int], scenario: Scenario, found: Forecast) -> dict[str, object] | None:

@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from hpcps.compression.rules import AUTO, choose_codec, codec_of_responses
+from hpcps.compression.rules import AUTO, choose_codec, codec_of_responses, default_codec
 from hpcps.core.codecs import CodecSpec
 from hpcps.core.config import CompressionConfig
 from hpcps.core.layout import Grouping
@@ -81,7 +81,7 @@ class Scenario:
         """Return the cluster with the sizes of a mode's encoded gradient; ``auto`` follows the slowest link."""
         cluster = self.cluster
         raw_bytes = int(cluster.raw_bytes)
-        codec = self.codec or ("none" if mode == "sync" else AUTO)
+        codec = self.codec or default_codec(mode)
         link = min((min(each.link_bytes_per_s, each.uplink_bytes_per_s) for each in cluster.rates), default=0.0)
         is_auto = codec == AUTO
         spec = choose_codec(CompressionConfig(), raw_bytes // 4, "float32", link) if is_auto else CodecSpec.parse(codec)
@@ -174,8 +174,8 @@ class Forecast:
         return "compute" if self.best_s <= COMPUTE_BOUND_FACTOR * self.compute_s else "communication and waiting"
 
 
-def forecast(scenario: Scenario) -> Forecast:
-    """Balance and group the workers as a run would, and predict the time of a global batch.
+def forecast(scenario: Scenario, modes: Sequence[str] = MODES) -> Forecast:
+    """Balance and group the workers as a run would, and predict the time of a global batch in some modes.
 
     Raises:
         PlanError: the caps do not hold the global batch.
@@ -191,8 +191,10 @@ def forecast(scenario: Scenario) -> Forecast:
     speeds = {rank: each.speed for rank, each in workers.items()}
     least_s = max(sizes.best_s, COORDINATOR_S * len(ranks))  # the cost model lets groups share fractions of a sample
     whole = GroupingDecision(grouping=Grouping.of([ranks], generation=0))
-    modes = {}
-    for mode in MODES[: 2 if scenario.is_ddp else None]:
+    outlooks = {}
+    for mode in modes:
+        if scenario.is_ddp and mode == "async":
+            continue
         model = CostModel(workers, scenario.cluster_in(mode))
         decision = whole
         if mode == "hybrid":
@@ -202,9 +204,9 @@ def forecast(scenario: Scenario) -> Forecast:
         groups, period = decision.grouping.ranks, decision.grouping.period
         found = model.predict(groups, period=period)
         factor = max(found.step_factor, ASYNC_FACTOR if len(groups) > 1 and not period else 1.0)
-        modes[mode] = Outlook(
+        outlooks[mode] = Outlook(
             seconds=max(least_s, found.seconds), step_factor=factor, num_groups=len(groups), period=period
         )
     ddp = CostModel(WorkerFacts.of(ranks, lines, equal_batch_sizes(total, len(ranks))), cluster)
     ddp_s = ddp.predict_ddp(scenario.ddp_bucket_bytes)
-    return Forecast(ddp_s=ddp_s, modes=modes, batch_sizes=sizes.counts, compute_s=sizes.best_s)
+    return Forecast(ddp_s=ddp_s, modes=outlooks, batch_sizes=sizes.counts, compute_s=sizes.best_s)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Collection, Mapping, Sequence
 
-from hpcps.compression.rules import AUTO, CodecRules, choose_codec
+from hpcps.compression.rules import AUTO, CodecRules, choose_codec, default_codec
 from hpcps.core.codecs import NONE
 from hpcps.core.config import RoutingConfig, RunConfig
 from hpcps.core.layout import WIRE_DTYPES, Roles, Route, TensorSpec
@@ -102,7 +102,7 @@ def with_rules(
     codecs = CodecRules(config.compression).decide(tensors, others)
     if roles.is_single_process:
         return tensors
-    if config.sync_mode != "sync" and not config.compression.rules:
+    if not config.compression.rules and default_codec(config.sync_mode) == AUTO:
         numel = sum(spec.numel for spec in tensors if spec.dtype == "float32")
         if choose_codec(config.compression, numel, "float32", link_bytes_per_s) != NONE:
             codecs = (AUTO,) * len(tensors)
