@@ -80,14 +80,10 @@ class ServerLoad(ControlMessage, frozen=True, kw_only=True):
         version: newest version of any of its shards.
         seconds: length of the interval.
         busy_s: time spent working rather than waiting.
-        cpu_s: CPU time.
         raw_bytes: gradient bytes received, at their uncompressed size.
         keys: the shards on this server.
         pushes: number of pushes to each shard.
-        queue: largest number of frames that were queued at once.
         memory_bytes: available memory; 0: unknown.
-        num_pushes: pushes admitted to windows.
-        num_late: admitted pushes that missed the window of their own step.
         staleness: mean staleness of the pushes, in versions.
     """
 
@@ -95,14 +91,10 @@ class ServerLoad(ControlMessage, frozen=True, kw_only=True):
     version: Natural
     seconds: NonNegative
     busy_s: NonNegative
-    cpu_s: NonNegative
     raw_bytes: Natural
     keys: list[Natural]
     pushes: list[Natural]
-    queue: Natural
     memory_bytes: Natural
-    num_pushes: Natural
-    num_late: Natural
     staleness: NonNegative
 
     def __post_init__(self) -> None:

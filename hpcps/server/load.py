@@ -1,6 +1,6 @@
 """Measures a server's throughput at startup and reports its load while it runs.
 
-The hot path only updates `ServerStats`; `LoadMeter.report` turns its growth into a message. The coordinator
+The hot path only updates `ServerStats`; `LoadMeter` turns its growth into messages and events. The coordinator
 evaluates the reports (`hpcps.coordinator.router`, `hpcps.policy.rebalance`).
 """
 
@@ -10,11 +10,13 @@ import copy
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import KW_ONLY, dataclass
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from hpcps.compression import dispatch
 from hpcps.core.codecs import Codec
+from hpcps.core.events import LoadEvent
 from hpcps.core.host_memory import free_memory
 from hpcps.core.units import MiB
 from hpcps.protocol.control import ServerLoad
@@ -52,41 +54,46 @@ def measure_throughput(emulated_bytes_per_s: float = 0.0) -> float:
     return gradient.nbytes / min(passes[1:])
 
 
+class _Reading(NamedTuple):
+    """The counters at the start of an interval."""
+
+    stats: ServerStats
+    wall_s: float
+    cpu_s: float
+
+
 @dataclass(eq=False, repr=False)
 class LoadMeter:
-    """Reports the load of one server between two versions.
+    """Measures the load of one server.
+
+    Routing compares equal amounts of work, so its intervals are in versions. The event log needs samples even if
+    versions are rare, so its intervals are in seconds.
 
     Args:
         server: index of the server.
         stats: its counters.
-        interval_steps: versions of its newest shard between two reports.
-        interval_s: the least time between two reports.
         memory: returns the free bytes, 0 if unknown.
         clock: monotonic seconds.
         cpu_clock: CPU seconds of this process.
 
     Attributes:
-        queue: the most frames that a turn of this interval has found waiting.
+        queue: the most frames that a turn has found waiting since the last sample.
     """
 
     server: int
     stats: ServerStats
     _: KW_ONLY
-    interval_steps: int = 0
-    interval_s: float = 0.0
     memory: Callable[[], int] = free_memory
     clock: Callable[[], float] = time.monotonic
     cpu_clock: Callable[[], float] = time.process_time
 
     def __post_init__(self) -> None:
-        self._begin(-1)
-
-    def _begin(self, version: int) -> None:
-        self._version = version
-        self._began = copy.deepcopy(self.stats), self.clock(), self.cpu_clock()
         self.queue = 0
+        self._version = -1
+        self._reported = self._read()
+        self._sampled: _Reading | None = None
 
-    def report(self, version: int, keys: Iterable[int]) -> ServerLoad | None:
+    def report(self, version: int, keys: Iterable[int], *, interval_steps: int) -> ServerLoad | None:
         """Return the load since the last report if an interval is complete, else None.
 
         The first interval starts at the first version that the server has, and again after it had no shards.
@@ -94,32 +101,49 @@ class LoadMeter:
         Args:
             version: newest version of any of its shards; -1 if it has none.
             keys: the shards that it holds.
+            interval_steps: versions between two reports.
         """
         if version < 0 or self._version < 0:
             if version != self._version:
-                self._begin(version)
+                self._version, self._reported = version, self._read()
             return None
         self._version = min(self._version, version)  # the newest shard may have migrated
-        then, began_s, began_cpu_s = self._began
-        if version < self._version + self.interval_steps or self.clock() < began_s + self.interval_s:
+        if version < self._version + interval_steps:
             return None
-        now = self.stats
+        then = self._reported
+        self._version, self._reported = version, self._read()
         held = sorted(keys)
-        load = ServerLoad(
-            server=self.server,
-            version=version,
-            seconds=self.clock() - began_s,
-            busy_s=max(0.0, now.working_s - then.working_s - (now.moving_s - then.moving_s)),
-            cpu_s=self.cpu_clock() - began_cpu_s,
-            # a forwarded push may have arrived in an earlier interval
-            raw_bytes=max(0, now.raw_bytes - then.raw_bytes),
-            keys=held,
-            pushes=[max(0, now.pushes[key] - then.pushes[key]) for key in held],
-            queue=self.queue,
-            memory_bytes=self.memory(),
-            num_pushes=now.num_admitted - then.num_admitted,
-            num_late=now.num_missed - then.num_missed,
-            staleness=(now.staleness_sum - then.staleness_sum) / max(1, now.num_admitted - then.num_admitted),
+        pushes = [max(0, self.stats.pushes[key] - then.stats.pushes[key]) for key in held]
+        return ServerLoad(version=version, keys=held, pushes=pushes, memory_bytes=self.memory(), **self._since(then))
+
+    def sample(self, version: int, *, interval_s: float) -> LoadEvent | None:
+        """Return the load since the last sample if that is ``interval_s`` old, else None. The first call starts."""
+        then = self._sampled
+        if then is not None and self.clock() < then.wall_s + interval_s:
+            return None
+        self._sampled = self._read()
+        queue, self.queue = self.queue, 0
+        if then is None:
+            return None
+        return LoadEvent(
+            version=max(0, version),  # a server without shards may hold table rows
+            cpu_s=self.cpu_clock() - then.cpu_s,
+            queue=queue,
+            num_pushes=self.stats.num_admitted - then.stats.num_admitted,
+            num_late=self.stats.num_missed - then.stats.num_missed,
+            **self._since(then),
         )
-        self._begin(version)
-        return load
+
+    def _read(self) -> _Reading:
+        return _Reading(copy.deepcopy(self.stats), self.clock(), self.cpu_clock())
+
+    def _since(self, reading: _Reading) -> dict[str, Any]:
+        """The fields that reports and samples share."""
+        now, then = self.stats, reading.stats
+        return {
+            "server": self.server,
+            "seconds": self.clock() - reading.wall_s,
+            "busy_s": max(0.0, now.working_s - then.working_s - (now.moving_s - then.moving_s)),
+            "raw_bytes": max(0, now.raw_bytes - then.raw_bytes),  # a forwarded push may have come in an earlier one
+            "staleness": (now.staleness_sum - then.staleness_sum) / max(1, now.num_admitted - then.num_admitted),
+        }

@@ -10,14 +10,11 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import KW_ONLY, dataclass
 
-import msgspec
-
 from hpcps.comm.channel import Channel, Control, Message
 from hpcps.comm.tracing import ServerTraces
 from hpcps.coordinator.progress_meter import ProgressMeter
 from hpcps.coordinator.service import CoordinatorService
 from hpcps.core.config import RunConfig
-from hpcps.core.events import LoadEvent
 from hpcps.core.host_memory import free_memory
 from hpcps.core.layout import Roles
 from hpcps.core.pacing import REAL_DEVICE, Device
@@ -83,10 +80,7 @@ class ServerLoop:
         self._done: set[int] = set()
         self._parts: ServerParts | None = None
         self.stats = ServerStats()
-        interval_steps = self.config.routing.interval_steps
-        self._meter = LoadMeter(self._index, self.stats, interval_steps=interval_steps, memory=self.memory)
-        # Routing compares equal amounts of work; the event log needs samples even if versions are rare.
-        self._sampler = LoadMeter(self._index, self.stats, interval_s=self.config.log.progress_s, memory=self.memory)
+        self._meter = LoadMeter(self._index, self.stats, memory=self.memory)
         self._traces = ServerTraces(self.channel, self.events, num_workers=len(self.roles.workers))
         self._context = ServerContext(
             channel=self.channel,
@@ -166,8 +160,7 @@ class ServerLoop:
         events = self.channel.take()
         queue = sum(isinstance(event, Message) for event in events)
         self.stats.queue_max = max(self.stats.queue_max, queue)
-        for meter in (self._meter, self._sampler):
-            meter.queue = max(meter.queue, queue)
+        self._meter.queue = max(self._meter.queue, queue)
         for event in events:
             queue -= isinstance(event, Message)
             if self._parts is not None:
@@ -256,9 +249,9 @@ class ServerLoop:
             return
         shards = self._parts.store.shards
         version = max((held.version for held in shards.values()), default=-1)
-        if sample := self._sampler.report(max(0, version), ()):  # a server without shards may hold table rows
-            self.events.write(msgspec.convert(sample, LoadEvent, from_attributes=True))
-        if load := self._meter.report(version, shards):
+        if sample := self._meter.sample(version, interval_s=self.config.log.progress_s):
+            self.events.write(sample)
+        if load := self._meter.report(version, shards, interval_steps=self.config.routing.interval_steps):
             self._send_to_coordinator(load)
 
     def _finish_if_done(self, coordinator: CoordinatorService) -> None:

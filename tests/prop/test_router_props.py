@@ -90,14 +90,10 @@ class Routing(RuleBasedStateMachine):
                     version=0,
                     seconds=1.0,
                     busy_s=byte_ns * 1e-9 * raw_bytes,
-                    cpu_s=1.0,
                     raw_bytes=raw_bytes,
                     keys=keys,
                     pushes=[1 if rare and key % 3 == 0 else STEPS for key in keys],
-                    queue=0,
                     memory_bytes=self.memory(server),
-                    num_pushes=1,
-                    num_late=0,
                     staleness=0.0,
                 )
             )

@@ -58,14 +58,10 @@ class Cluster:
             version=0,
             seconds=0.1 * STEPS,
             busy_s=byte_ns * 1e-9 * raw_bytes,
-            cpu_s=1.0,
             raw_bytes=raw_bytes,
             keys=keys,
             pushes=[STEPS] * len(keys),
-            queue=0,
             memory_bytes=0,
-            num_pushes=len(keys) * STEPS,
-            num_late=0,
             staleness=0.0,
         )
         return self.router.on_load(msgspec.structs.replace(load, **fields))

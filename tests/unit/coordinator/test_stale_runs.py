@@ -228,10 +228,10 @@ def test_very_stale_gradients_are_reported_once(caplog: pytest.LogCaptureFixture
     for rank in roles.workers:
         service.on_message(LoaderOpen(rank=rank, loader=0, num_samples=4000, global_batch=8, trains=True))
     assert len(service.state.grouping.groups) == 4
-    counts = dict.fromkeys(("server", "raw_bytes", "queue", "memory_bytes", "num_late", "busy_s", "cpu_s"), 0)
+    counts = dict.fromkeys(("server", "raw_bytes", "memory_bytes", "busy_s"), 0)
     with caplog.at_level(logging.INFO):
         for each in (11.9, 12.1, 13.0):
-            load = ServerLoad(version=20, seconds=1.0, keys=[], pushes=[], num_pushes=10, staleness=each, **counts)
+            load = ServerLoad(version=20, seconds=1.0, keys=[], pushes=[], staleness=each, **counts)
             service.on_message(load)
     assert [each for each in caplog.messages if "versions old" in each] == [
         "gradients are 12.1 versions old; lower staleness.bound, set staleness.ssp, or use a smaller learning rate or"
