@@ -21,7 +21,7 @@ from hpcps.coordinator.router import Router
 from hpcps.coordinator.sample_checks import SampleChecks
 from hpcps.coordinator.state_machine import Coordinator, Response
 from hpcps.core.config import RunConfig
-from hpcps.core.events import Event, PathEvent, ScriptEvent, SharesEvent, StaleEvent, TopologyEvent
+from hpcps.core.events import Event, SharesEvent, StaleEvent
 from hpcps.core.layout import Roles, Route
 from hpcps.errors import version_error
 from hpcps.protocol.batch_messages import (
@@ -56,8 +56,6 @@ logger = logging.getLogger(__name__)
 
 _STALE_STEPS = 3
 """The mean staleness, in steps, that deserves a hint. By default a worker has at most two steps in flight."""
-_LEVELS = dict.fromkeys(("capacity", "change", "links", "moved"), logging.DEBUG) | {"optimizer": DETAIL}
-"""The log level of the events that the console does not show, by name."""
 _SIZES_S = 30.0
 """The least time between two lines about batch sizes on the console."""
 
@@ -106,7 +104,8 @@ class CoordinatorService:
         """The latest change of the batch sizes."""
         self._shown_sizes: tuple[int, ...] = ()
         self._sizes_due_s = 0.0
-        self._exchange = ""
+        self._headlines: dict[str, str] = {}
+        """The latest of each kind of event. New groups plan their exchange again, mostly with the same result."""
         control_flow = ControlFlow(len(roles.workers))
         samples = SampleChecks(len(roles.workers))
         self._handlers: dict[type, Callable[[Any], Iterable[tuple[int, ControlMessage]] | None]] = {
@@ -287,11 +286,9 @@ class CoordinatorService:
             if (event.counts != self._sizes.counts) if self._sizes else is_unequal:
                 self._sizes = event
                 self._show_sizes()
-        elif not (isinstance(event, ScriptEvent) and event.warning):  # the first worker has logged a warning
-            quiet = isinstance(event, TopologyEvent) and not event.uplink_bytes_per_s
-            # The event of the exchange that follows says the same, and more.
-            quiet |= isinstance(event, PathEvent) and event.what == "reduction" and event.chosen != "torch"
-            if event.name == "exchange":  # new groups plan it again
-                quiet = str(event) == self._exchange
-                self._exchange = str(event)
-            logger.log(DETAIL if quiet else _LEVELS.get(event.name, logging.INFO), "%s", event)
+            return
+        if event.headline not in ("", self._headlines.get(event.name)):
+            self._headlines[event.name] = event.headline
+            logger.info("%s", event.headline)
+        if str(event) != event.headline:
+            logger.log(DETAIL if event.is_logged else logging.DEBUG, "%s", event)

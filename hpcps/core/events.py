@@ -5,8 +5,8 @@ and the event's fields, with units in their names. The first line is the ``run``
 the start time of the run, which is identical on all ranks and distinguishes the files of different runs. Steps after
 the first thousand are rows of HDF5 tables with the same fields.
 
-Class names determine the stored tags, and field names are the stored keys. ``str(event)`` is the text on the console
-and in the report.
+Class names determine the stored tags, and field names are the stored keys. ``str(event)`` is the text in the log file
+and in the report; the console shows the shorter ``headline``.
 """
 
 from __future__ import annotations
@@ -106,6 +106,16 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, gc=False, tag_field="even
     def name(self) -> str:
         """The event's tag in the file."""
         return str(self.__struct_config__.tag)
+
+    @property
+    def is_logged(self) -> bool:
+        """Whether the log file has its text. Frequent measurements are only events."""
+        return True
+
+    @property
+    def headline(self) -> str:
+        """Its line on the console; empty: none."""
+        return str(self) if self.is_logged else ""
 
     def __str__(self) -> str:
         own = (name for name in self.__struct_fields__ if name not in Event.__struct_fields__)
@@ -341,6 +351,7 @@ class OptimizerEvent(Event, frozen=True, kw_only=True):
     on: str
     reason: str
     model_bytes: int = 0
+    headline = ""
 
     def __str__(self) -> str:
         return f"the optimizer runs on the {self.on}: {self.reason}"
@@ -355,6 +366,7 @@ class PathEvent(Event, frozen=True, kw_only=True):
         bytes_per_s: in stored runs, the measured rate of each candidate.
         reason: why the path was chosen.
         optimizer_on: where the optimizer runs while this path is in use; with local steps, the outer one.
+        codec: what ``auto`` has chosen for the pushes; empty: no shard has that rule.
     """
 
     what: str
@@ -362,6 +374,7 @@ class PathEvent(Event, frozen=True, kw_only=True):
     bytes_per_s: dict[str, float] = msgspec.field(default_factory=dict)
     reason: str
     optimizer_on: str = ""
+    codec: str = ""
 
     @property
     def method(self) -> str:
@@ -374,9 +387,17 @@ class PathEvent(Event, frozen=True, kw_only=True):
         rates = [f"{format_bit_rate(rate)} by {PATH_NAMES.get(name, name)}" for name, rate in self.bytes_per_s.items()]
         return f"{self.reason}; measured {', '.join(rates)}" if rates else self.reason
 
+    @property
+    def headline(self) -> str:
+        """Empty if an `ExchangeEvent` follows, which says more."""
+        return "" if self.what == "reduction" and self.chosen != "torch" else self._choice()
+
+    def _choice(self) -> str:
+        codec = f", as {self.codec}" if self.codec not in ("", "none") else ""
+        return f"{_PATH_USES.get((self.what, self.optimizer_on), self.what)}: {self.method}{codec}"
+
     def __str__(self) -> str:
-        why = "" if self.evidence == ONE_HOST else f" ({self.evidence})"
-        return f"{_PATH_USES.get((self.what, self.optimizer_on), self.what)}: {self.method}{why}"
+        return self._choice() if self.evidence == ONE_HOST else f"{self._choice()} ({self.evidence})"
 
 
 class ScriptEvent(Event, frozen=True, kw_only=True):
@@ -389,6 +410,11 @@ class ScriptEvent(Event, frozen=True, kw_only=True):
 
     text: str
     warning: str = ""
+
+    @property
+    def is_logged(self) -> bool:
+        """A worker has logged a warning itself."""
+        return not self.warning
 
     def __str__(self) -> str:
         return self.text
@@ -410,6 +436,11 @@ class TopologyEvent(Event, frozen=True, kw_only=True):
     link_bytes_per_s: tuple[float, ...]
     racks: tuple[int, ...]
     uplink_bytes_per_s: tuple[float, ...]
+
+    @property
+    def headline(self) -> str:
+        """Empty unless an uplink was found."""
+        return str(self) if self.uplink_bytes_per_s else ""
 
     def __str__(self) -> str:
         if not self.uplink_bytes_per_s:
@@ -455,22 +486,31 @@ class ExchangeEvent(Event, frozen=True, kw_only=True):
     num_racks: int = 0
     library: str = ""
 
-    def __str__(self) -> str:
-        chunks = f"{counted(self.num_chunks, 'chunk')} of up to {format_bytes(self.chunk_bytes)}"
+    @property
+    def headline(self) -> str:
+        """The path and the codecs."""
         if self.is_collective:
-            return f"gradients are summed by {'gloo' if self.library == 'gloo' else 'MPI_Iallreduce'}, in {chunks}"
+            return f"gradients are summed by {'gloo' if self.library == 'gloo' else 'MPI_Iallreduce'}"
         if self.library == "nccl":
             return "gradients are summed by NCCL, uncompressed"
         if self.num_nodes == 1:
             return "gradients are summed within one host, uncompressed"
+        codecs = ", ".join(sorted(set(self.push_codecs)))
+        return f"gradients are summed in two hops, {'uncompressed' if codecs == 'none' else f'as {codecs}'}"
+
+    def __str__(self) -> str:
+        chunks = f"{counted(self.num_chunks, 'chunk')} of up to {format_bytes(self.chunk_bytes)}"
+        if self.is_collective:
+            return f"{self.headline}, in {chunks}"
+        if self.num_nodes == 1:
+            return self.headline
         rates = [format_bit_rate(pick(self.link_bytes_per_s)) for pick in (min, max) if self.link_bytes_per_s]
         links = f"over links of {' to '.join(dict.fromkeys(rates))}" if rates else "with each rank as its own host"
         links += f", within each of {self.num_racks} racks first" if self.num_racks else ""
         server_frac = sum(self.fractions[self.num_nodes :])
         who = f"{server_frac:.0%} of them by servers" if server_frac else "by the workers alone"
         return (
-            f"gradients are summed in two hops {links}, {who}: {chunks}, push codec"
-            f" {', '.join(sorted(set(self.push_codecs)))}, response codec {self.reply_codec}, predicted"
+            f"{self.headline}, {links}, {who}: {chunks}, response codec {self.reply_codec}, predicted"
             f" {format_seconds(self.predicted_s)} per step ({self.reason})"
         )
 
@@ -576,6 +616,7 @@ class CapacityEvent(Event, frozen=True, kw_only=True):
     s_star: float
     memory_bound: tuple[int, ...] = ()
     memory_gain: float = 1.0
+    is_logged = False
 
 
 class SharesEvent(Event, frozen=True, kw_only=True):
@@ -612,6 +653,7 @@ class ChangeEvent(Event, frozen=True, kw_only=True):
     ratio: float
     steps: int
     reason: str
+    is_logged = False
 
     def __str__(self) -> str:
         return f"rank {self.worker} changed speed: {self.reason}"
@@ -625,6 +667,7 @@ class LinksEvent(Event, frozen=True, kw_only=True):
     pull_latency_s: tuple[float, ...] = ()
     push_bytes_per_s: tuple[float, ...] = ()
     push_latency_s: tuple[float, ...] = ()
+    is_logged = False
 
 
 class CostsEvent(Event, frozen=True, kw_only=True):
@@ -650,6 +693,11 @@ class GroupingEvent(Event, frozen=True, kw_only=True):
     samples_per_s: float
     reason: str
 
+    @property
+    def headline(self) -> str:
+        """The text without the predictions."""
+        return str(self).removesuffix(self.reason) + self.reason.partition(";")[0]
+
     def __str__(self) -> str:
         groups = "; ".join(", ".join(map(str, group)) for group in self.groups)
         if sum(sizes := list(map(len, self.groups))) > _MAX_LISTED:
@@ -672,6 +720,11 @@ class GroupingKeptEvent(Event, frozen=True, kw_only=True):
 
     generation: int
     reason: str
+
+    @property
+    def headline(self) -> str:
+        """The text without the predictions."""
+        return str(self).partition(";")[0]
 
     def __str__(self) -> str:
         return f"worker groups are kept for now: {self.reason}"
@@ -722,6 +775,7 @@ class MovedEvent(Event, frozen=True, kw_only=True):
     server: int
     num_bytes: int
     seconds: float
+    is_logged = False
 
 
 class GuardEvent(Event, frozen=True, kw_only=True):

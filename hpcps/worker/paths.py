@@ -136,9 +136,8 @@ def choose_push_path(client: WorkerClient) -> None:
         for index, server in enumerate(client.roles.servers):
             rate = channel.transport.link.effective_rate(own_rate * client.spans_hosts((client.rank, server)))
             client.compression.auto_codecs[index, dtype] = choose_codec(client.config.compression, numel, dtype, rate)
-    if codecs := sorted(set(map(str, client.compression.auto_codecs.values()))):
-        reason += f"; push codec {'+'.join(codecs)}"
-    client.report(PathEvent(what="transport", chosen=chosen, reason=reason, optimizer_on="servers"))
+    codec = "+".join(sorted(set(map(str, client.compression.auto_codecs.values()))))
+    client.report(PathEvent(what="transport", chosen=chosen, reason=reason, optimizer_on="servers", codec=codec))
 
 
 def _push_transport(client: WorkerClient) -> tuple[str, str]:

@@ -225,11 +225,7 @@ class LocalSteps:
         )
         if not self._has_optimizer_stepped:  # the groups may form between two micro-batches
             self._groups.carried.begin(1.0)
-        self._worker.notices.say(
-            "each group steps the script's optimizer by itself. The groups merge when the script saves or"
-            " evaluates its model while no worker trains on, as at its end; a saved optimizer state"
-            " is that of the saving rank's group, like all else that is computed from weights or gradients"
-        )
+        self._worker.notices.say("the groups merge the model before it is read, but no optimizer or other state")
 
     def _explain_ties(self, model: Model) -> None:
         """Say once that a collective of all workers keeps the groups in lockstep."""

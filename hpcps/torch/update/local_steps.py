@@ -28,10 +28,7 @@ logger = logging.getLogger(__name__)
 
 _FRAC_STEPS = 16
 """Steps over which the group's fraction of the batch is averaged: an epoch's last batch is split differently."""
-_OWN_STATE = (
-    "the groups merge the model, modules that copy it, and registered state; each keeps its own optimizer state, and"
-    " all else that the script computes from weights or gradients"
-)
+_OWN_STATE = "the groups merge the model, its copies and registered state, but no other state"
 
 
 class LocalUpdate(WorkerUpdate):

@@ -285,7 +285,7 @@ def test_auto_follows_the_link(
     config = RunConfig(compression=CompressionConfig(rules=("*=auto",)))
     outcome = run_ranks(lambda job: train(job, constant_gradients(8, 32), epochs=1), num_workers=1, config=config)
     assert {header.codec for header, _ in arrivals} == {expected}
-    assert outcome.of_event("path")[0]["reason"].endswith(f"push codec {expected.name.lower()}")
+    assert outcome.of_event("path")[0]["codec"] == expected.name.lower()
 
 
 def test_weights_of_zero_leave_the_residual_unchanged() -> None:

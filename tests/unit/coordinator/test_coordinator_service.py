@@ -8,13 +8,22 @@ import pytest
 
 from hpcps.coordinator.service import CoordinatorService
 from hpcps.core.config import RunConfig
-from hpcps.core.events import ExchangeEvent, OptimizerEvent, PathEvent, SharesEvent
+from hpcps.core.events import (
+    ExchangeEvent,
+    GroupingEvent,
+    GroupingKeptEvent,
+    OptimizerEvent,
+    PathEvent,
+    ScriptEvent,
+    SharesEvent,
+)
 from hpcps.core.layout import Roles, Route, Shard
 from hpcps.errors import ProtocolError
 from hpcps.protocol.control import Done, DrainTo, Move, Moved, Register, RouteChange, ServerFacts
 from hpcps.protocol.control_base import ControlMessage
 from hpcps.protocol.control_wire import decode_control
 from hpcps.telemetry.event_log import EventLog
+from hpcps.telemetry.logs import DETAIL
 
 ROLES = Roles(servers=(0, 1, 2), workers=(3, 4))
 ROUTE = Route(
@@ -143,3 +152,28 @@ def test_the_console_names_the_path_of_the_gradients_once(caplog: pytest.LogCapt
         for event in (OptimizerEvent(on="workers", reason="one group"), path, exchange, path, exchange):
             service._report(event)
     assert caplog.messages == ["gradients are summed within one host, uncompressed"]
+
+
+def test_the_console_has_short_lines_and_the_file_their_evidence(caplog: pytest.LogCaptureFixture) -> None:
+    service = Bench().coordination
+    links = {"hosts": ((3,), (4,)), "num_nodes": 2, "link_bytes_per_s": (3e7, 3e7), "fractions": (0.5, 0.5)}
+    plan = {"num_chunks": 4, "chunk_bytes": 8, "predicted_s": 0.1, "reason": "first gradient", **links}
+    rates = {"before_samples_per_s": 1.0, "samples_per_s": 2.0}
+    events = [
+        ExchangeEvent(push_codecs=("int8", "int8"), reply_codec="int8", **plan),
+        PathEvent(what="transport", chosen="rma", reason="no step waits", optimizer_on="servers", codec="int8"),
+        GroupingKeptEvent(generation=0, reason="hybrid: one group; predicted 1 s"),
+        GroupingEvent(generation=1, groups=((3,), (4,)), reason="hybrid: 8 local steps; predicted 1 s", **rates),
+    ]
+    with caplog.at_level(DETAIL, "hpcps"):
+        for event in (*events, ScriptEvent(text="the worker has logged this", warning="other")):
+            service._report(event)
+    assert caplog.messages[::2] == [
+        "gradients are summed in two hops, as int8",
+        "how pushes reach the servers: one-sided pushes, as int8",
+        "worker groups are kept for now: hybrid: one group",
+        "worker groups are now 3; 4: hybrid: 8 local steps",
+    ]
+    assert caplog.messages[1::2] == list(map(str, events))
+    assert [each.levelname for each in caplog.records[::2]] == ["INFO"] * 4
+    assert [each.levelno for each in caplog.records[1::2]] == [DETAIL] * 4
