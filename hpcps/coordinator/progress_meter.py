@@ -15,9 +15,10 @@ from hpcps.core.config import RunConfig
 from hpcps.core.events import ProgressEvent
 from hpcps.protocol.batch_messages import StepReport
 from hpcps.telemetry.console import Console
-from hpcps.telemetry.diagnosis import BALANCED_FRAC, STEP_FIELDS, Diagnosis, Evidence, Finding
+from hpcps.telemetry.diagnosis import BALANCED_FRAC, Evidence
 from hpcps.telemetry.displays import Display
 from hpcps.telemetry.event_log import EventLog
+from hpcps.telemetry.findings import STEP_FIELDS, Diagnosis, Finding
 
 __all__ = ["ProgressMeter"]
 

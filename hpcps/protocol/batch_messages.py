@@ -76,7 +76,7 @@ class StepReport(ControlMessage, frozen=True, kw_only=True):
         timed: flattened (work, seconds) pairs of finished steps. Work is the number of samples or, if costs are
             known, their cost in units of a mean sample. It is 0 for a step that compiled or autotuned.
         num_samples: samples in the finished steps.
-        step: `diagnosis.STEP_FIELDS` of the last finished step; empty: there is none.
+        step: `findings.STEP_FIELDS` of the last finished step; empty: there is none.
         sent_s: send time by the worker's monotonic clock.
         features: if costs are learned, the sum of each feature over the samples of each timed step, flattened.
         link_s: time for which the worker's own link was busy in each timed step; empty: unknown.

@@ -22,7 +22,7 @@ import msgspec
 from hpcps.core.events import ProgressEvent, ProgressLine
 
 if TYPE_CHECKING:
-    from hpcps.telemetry.diagnosis import Diagnosis
+    from hpcps.telemetry.findings import Diagnosis
 
 __all__ = ["RELAY_VARIABLE", "Console", "fitted", "is_terminal", "relay"]
 

@@ -16,7 +16,7 @@ from hpcps.core.config import LogConfig
 from hpcps.core.events import ProgressEvent
 from hpcps.errors import LaunchError
 from hpcps.telemetry.console import RELAY_VARIABLE, Console, is_terminal
-from hpcps.telemetry.diagnosis import Diagnosis
+from hpcps.telemetry.findings import Diagnosis
 
 __all__ = ["Display", "open_displays"]
 

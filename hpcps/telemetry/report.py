@@ -18,7 +18,7 @@ import numpy.typing as npt
 
 from hpcps.core.units import format_seconds
 from hpcps.errors import NotBuiltError
-from hpcps.telemetry.diagnosis import Diagnosis
+from hpcps.telemetry.findings import Diagnosis
 from hpcps.telemetry.reader import RunEvents
 from hpcps.telemetry.summary import Check, balances, gain, queue_lengths, step_times
 

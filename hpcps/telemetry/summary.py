@@ -16,7 +16,8 @@ import numpy as np
 from hpcps.core.config import RunConfig
 from hpcps.core.units import counted, format_seconds
 from hpcps.errors import DataError
-from hpcps.telemetry.diagnosis import REPORTED_FRAC, SETTLE_STEPS, STEP_FIELDS, Diagnosis, Evidence, WorkerTimes
+from hpcps.telemetry.diagnosis import REPORTED_FRAC, SETTLE_STEPS, Evidence
+from hpcps.telemetry.findings import STEP_FIELDS, Diagnosis, WorkerTimes
 from hpcps.telemetry.reader import RunEvents
 from hpcps.telemetry.step_tables import Steps
 

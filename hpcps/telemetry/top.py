@@ -23,7 +23,7 @@ from textual.widgets import Static
 
 from hpcps.core.units import counted, format_seconds
 from hpcps.errors import DataError
-from hpcps.telemetry.diagnosis import Diagnosis, WorkerTimes
+from hpcps.telemetry.findings import Diagnosis, WorkerTimes
 from hpcps.telemetry.reader import STRETCH_STEPS, RunEvents, RunReader
 from hpcps.telemetry.summary import diagnose
 

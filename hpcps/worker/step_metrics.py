@@ -10,8 +10,8 @@ from typing import Any
 from hpcps.core.events import StepEvent
 from hpcps.core.pacing import REAL_DEVICE, Device
 from hpcps.protocol.batch_messages import BatchAssignment
-from hpcps.telemetry.diagnosis import STEP_FIELDS
 from hpcps.telemetry.event_log import EventLog
+from hpcps.telemetry.findings import STEP_FIELDS
 from hpcps.worker.batch_times import BatchTimes, TimedBatch
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.current_batch import CurrentBatch

@@ -17,8 +17,9 @@ from hpcps.core.cluster import HostLink
 from hpcps.core.config import EmulateConfig, RunConfig
 from hpcps.core.events import EVENT_VERSION, Event, RunEvent, Span, StepEvent
 from hpcps.errors import DataError
-from hpcps.telemetry.diagnosis import SETTLE_STEPS, WorkerTimes
+from hpcps.telemetry.diagnosis import SETTLE_STEPS
 from hpcps.telemetry.event_log import EventLog
+from hpcps.telemetry.findings import WorkerTimes
 from hpcps.telemetry.reader import read_run
 from hpcps.telemetry.summary import diagnose
 
