@@ -152,4 +152,5 @@ def _recordings(events: RunEvents) -> list[Recording]:
     from hpcps.telemetry.gradient_check import read_recordings
 
     first = events.runs[0]
-    return read_recordings(events.folder, num_workers=max(1, first.world_size - first.config.server_num))
+    servers = {each.rank for each in events.runs if each.role == "server"}
+    return read_recordings(events.folder, workers=[rank for rank in range(first.world_size) if rank not in servers])

@@ -25,9 +25,10 @@ _DRIFT_FRAC = 1e-3
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Recording:
-    """What one worker has recorded. The names are the keys of its file.
+    """What one worker has recorded. The names, except the first, are the keys of its file.
 
     Args:
+        rank: its world rank.
         sizes: the samples that it has computed in each step.
         values: the parameters at which each gradient was computed, shape [steps, elements].
         gradients: the reduced gradients, of that shape; empty if sharded, and on all workers but the first.
@@ -35,6 +36,7 @@ class Recording:
         is_low_precision: the model computes with 16 bits or TF32.
     """
 
+    rank: int
     sizes: np.ndarray
     values: np.ndarray
     gradients: np.ndarray
@@ -42,13 +44,13 @@ class Recording:
     is_low_precision: bool
 
 
-def read_recordings(directory: Path, *, num_workers: int) -> list[Recording]:
-    """Return the recordings of a run in the order of its workers; none if one is missing."""
+def read_recordings(directory: Path, *, workers: Sequence[int]) -> list[Recording]:
+    """Return the recordings of a run in the order of its workers' world ranks; none if one is missing."""
     recordings = []
-    for index in range(num_workers):
+    for index, rank in enumerate(workers):
         try:
             with np.load(directory / GRADIENT_SAMPLES.format(index)) as arrays:
-                recordings.append(Recording(**arrays))
+                recordings.append(Recording(rank=rank, **arrays))
         except (OSError, EOFError, zipfile.BadZipFile):
             return []
     return recordings
@@ -157,14 +159,16 @@ def _is_uneven(reference: Sequence[Recording], ours: Sequence[Recording], step: 
 
 def _drift(run: Sequence[Recording]) -> str:
     """Describe the first replica that differs from the first worker's; empty if none does."""
-    for index, other in enumerate(run[1:], 1):
+    for other in run[1:]:
         for pair in zip(run[0].replicas, other.replicas, strict=False):
             if np.array_equal(*pair, equal_nan=True):
                 continue
             trained = max(_norm(each - run[0].values[0]) for each in pair)
             drift_frac = _norm(pair[0] - pair[1]) / (trained or 1.0)
             if not drift_frac <= _DRIFT_FRAC:
-                return f"workers 0 and {index}, by {drift_frac:.1e} of the parameters' change in training"
+                return (
+                    f"ranks {run[0].rank} and {other.rank}, by {drift_frac:.1e} of the parameters' change in training"
+                )
     return ""
 
 

@@ -7,7 +7,7 @@ keeps its own rows, divided by its weight, by which the step multiplies them aga
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
@@ -26,7 +26,7 @@ def gather_tensors(loop: TrainingLoop, values: object, *, device: str) -> torch.
     received = [
         unpack_tree(each) for each in loop.gather_bytes(pack_tree([own.detach(), own.is_cpu]), "gathers tensors")
     ]
-    whole = _join([tensor for tensor, _ in received], "worker")
+    whole = _join({rank: each[0] for rank, each in zip(loop.client.roles.workers, received, strict=True)}, "rank")
     # A worker without values cannot tell from its empty list where the script keeps them.
     follows_others = not len(own) and own.is_cpu and not all(is_cpu for _, is_cpu in received)
     whole = whole.to(device if follows_others else own.device)
@@ -77,7 +77,7 @@ def concatenate(values: object) -> torch.Tensor:
     if not values:
         return torch.empty(0, device="cpu")
     if any(isinstance(each, torch.Tensor | np.ndarray | tuple) for each in values):
-        return _join([_as_tensor(each) for each in values], "item")
+        return _join(dict(enumerate(map(_as_tensor, values))), "item")
     return _as_tensor(values)
 
 
@@ -94,11 +94,11 @@ def _as_tensor(value: object) -> torch.Tensor:
     return tensor if tensor.dim() else tensor.reshape(1)
 
 
-def _join(parts: Sequence[torch.Tensor], noun: str) -> torch.Tensor:
+def _join(parts: Mapping[int, torch.Tensor], noun: str) -> torch.Tensor:
     """Concatenate the parts that have rows: the float32 of an empty one would round integers."""
-    filled = {index: part for index, part in enumerate(parts) if len(part)}
+    filled = {index: part for index, part in parts.items() if len(part)}
     if not filled:
-        return max(parts, key=torch.Tensor.dim)
+        return max(parts.values(), key=torch.Tensor.dim)
     first = min(filled)
     for index, part in filled.items():
         if part.shape[1:] != parts[first].shape[1:]:

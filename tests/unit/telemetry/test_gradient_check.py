@@ -10,13 +10,14 @@ def run(gradients=(1, 1, 1), *, shift=2, values=(1, 1, 1), ends=(2, 2), is_low_p
     """Two workers with one parameter. The last of three steps moves ``shift`` samples."""
     return [
         Recording(
+            rank=rank,
             sizes=np.array([8, 8, size]),
             values=np.array(values, float)[:, None],
             gradients=np.array(gradients, float)[:, None],
             replicas=np.array([[end]], float),
             is_low_precision=is_low_precision,
         )
-        for size, end in zip((8 + shift, 8 - shift), ends, strict=True)
+        for rank, size, end in zip((1, 2), (8 + shift, 8 - shift), ends, strict=True)
     ]
 
 
@@ -49,8 +50,9 @@ def test_compression_does_not_excuse_a_difference():
 def test_replicas(tmp_path):
     assert "equal on the 2 workers" in check_replicas(run(), run(ends=(2, 2 + 1e-6)))
     assert "depends on a worker's samples" in check_replicas(run(), run(ends=(2, 2.1)))
+    assert "(ranks 1 and 2, by" in check_replicas(run(), run(ends=(2, 2.1)))
     assert "in the baseline too" in check_replicas(run(ends=(2, 3)), run(ends=(2, np.nan)))
-    assert "not compared" in check_replicas(run(), read_recordings(tmp_path, num_workers=2))
+    assert "not compared" in check_replicas(run(), read_recordings(tmp_path, workers=(1, 2)))
 
 
 @pytest.mark.parametrize(

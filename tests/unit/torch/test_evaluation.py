@@ -44,7 +44,7 @@ def test_gather_takes_numbers_arrays_and_nothing(num_workers):
 @pytest.mark.parametrize(
     ("worker", "message"),
     [
-        (lambda job: job.gather(torch.ones(2, 1 + job.worker_index)), r"worker 1 has shape \(2, 2\)"),
+        (lambda job: job.gather(torch.ones(2, 1 + job.worker_index)), r"rank 2 has shape \(2, 2\)"),
         (lambda job: job.gather([(SCORES, LABELS)]), "a tuple.*each quantity by itself"),
         (lambda job: job.gather({"scores": SCORES}), "this dict"),
         (lambda job: job.gather(SCORES.to_sparse()), "a sparse"),
