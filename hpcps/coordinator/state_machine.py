@@ -196,7 +196,8 @@ class Coordinator:
         elif loader.trains:  # from now on, only the batches that a script has got count
             self.num_batches += max(pass_.left_after, report.done) - (pass_.left_after or pass_.num_made)
             pass_.left_after = max(pass_.left_after, report.done)
-            self._tell_groups(report, pass_)
+            if not report.is_exhausted:  # `SampleChecks` refuses a longer stream, and a second error would race with it
+                self._tell_groups(report, pass_)
         self.checkpoint_hook.on_pass_left((report.loader, report.epoch), absent)
 
     def _tell_groups(self, report: StepReport, pass_: Pass) -> None:

@@ -90,6 +90,7 @@ class StepReport(ControlMessage, frozen=True, kw_only=True):
             or 0 if it only peeked.
         num_prefetched: batches that its DataLoader workers prefetch before they yield the first one.
         leaves: the worker takes no more batches: its script left the epoch early, or its dataset is exhausted.
+        is_exhausted: with ``leaves``, its stream has ended, and it has sent a `SampleSketch` that says where.
         batches_per_step: largest number of batches that its script accumulated into one step.
         logged: names of the logged values.
         sums: weighted sum of each logged value.
@@ -123,6 +124,7 @@ class StepReport(ControlMessage, frozen=True, kw_only=True):
     done: Natural = 0
     num_prefetched: Natural = 0
     leaves: bool = False
+    is_exhausted: bool = False
     batches_per_step: Natural = 1
 
     def __post_init__(self) -> None:

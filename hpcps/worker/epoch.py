@@ -31,6 +31,7 @@ class Epoch:
         end: the coordinator's last message, once it has arrived.
         gradients_before: gradients that the script had computed when it got the latest batch.
         exited: the script left its loop before the end.
+        is_exhausted: its stream has ended, which the coordinator compares with the other workers' streams.
         trained_last: it had computed a gradient of the latest batch when it left.
         peeked: it only inspected the first batch, so the next iteration repeats this epoch.
         peeked_before: this epoch is such a repetition.
@@ -51,6 +52,7 @@ class Epoch:
     num_done: int = 0
     gradients_before: int = 0
     exited: bool = False
+    is_exhausted: bool = False
     trained_last: bool = False
     peeked: bool = False
     peeked_before: bool = False

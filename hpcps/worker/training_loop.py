@@ -226,7 +226,7 @@ class TrainingLoop:
         if epoch in self._epochs:
             if epoch.exited or epoch.end is None or epoch.num_yielded < epoch.num_published:
                 done = 0 if epoch.peeked else max(1, epoch.num_yielded)
-                self._report(epoch, index=epoch.num_assigned, done=done, leaves=True)
+                self._report(epoch, index=epoch.num_assigned, done=done, leaves=True, is_exhausted=epoch.is_exhausted)
                 self._wait(epoch, lambda: epoch.end is not None)
             epoch.num_assigned = epoch.num_published
             self._epochs.remove(epoch)

@@ -75,6 +75,7 @@ class Stream:
                 while unsent and (epoch.num_done or has_ended):
                     send(unsent.pop(0))
             if has_ended:
+                epoch.is_exhausted = True
                 return
             epoch.add(assignment, None)
             if samples or epoch.trains:

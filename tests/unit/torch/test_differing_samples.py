@@ -245,8 +245,7 @@ def test_without_the_check_only_the_length_must_agree() -> None:
         return run_ranks(lambda job: count(job, streams[job.worker_index], check_samples=False), num_workers=2).results
 
     assert run(0) == [60, 60]
-    # The coordinator and the other worker both notice it.
-    with pytest.raises(DataError, match="ends after 60 samples on rank 1|rank 1 left it after .* stream must have"):
+    with pytest.raises(DataError, match="ends after 60 samples on rank 1, and continues on rank 2"):
         run(1)
 
 
