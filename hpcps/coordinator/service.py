@@ -14,11 +14,10 @@ from typing import Any
 from hpcps.comm.channel import Channel
 from hpcps.comm.tracing import TraceRequests
 from hpcps.coordinator.cluster_facts import with_event, with_route
-from hpcps.coordinator.consistency import ControlFlow
+from hpcps.coordinator.consistency import ControlFlow, SampleChecks
 from hpcps.coordinator.pauses import Pauses
 from hpcps.coordinator.progress_meter import ProgressMeter
 from hpcps.coordinator.router import Router
-from hpcps.coordinator.sample_checks import SampleChecks
 from hpcps.coordinator.state_machine import Coordinator, Response
 from hpcps.core.config import RunConfig
 from hpcps.core.events import Event, SharesEvent, StaleEvent

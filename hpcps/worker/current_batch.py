@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from hpcps.protocol.batch_messages import BatchAssignment
-from hpcps.worker.batch_work import BatchWork
-from hpcps.worker.epoch import Epoch
+from hpcps.worker.epoch import BatchWork, Epoch
 from hpcps.worker.step_state import MicroBatch
 
 __all__ = ["CurrentBatch"]

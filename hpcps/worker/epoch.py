@@ -12,9 +12,23 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from hpcps.protocol.batch_messages import BatchAssignment
-from hpcps.worker.batch_work import BatchWork
 
-__all__ = ["Epoch"]
+__all__ = ["BatchWork", "Epoch"]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BatchWork:
+    """The cost of a batch, in units of a mean sample.
+
+    Args:
+        own: cost of this worker's samples.
+        group: cost of all samples of the group.
+        features: if costs are learned, the sum of each feature over this worker's samples; else empty.
+    """
+
+    own: float
+    group: float
+    features: tuple[float, ...] = ()
 
 
 @dataclass(slots=True, eq=False)

@@ -19,10 +19,9 @@ from hpcps.core.pacing import Device
 from hpcps.errors import DataError, early_exit_error
 from hpcps.protocol.batch_messages import BatchAssignment, EarlyExit, LoaderOpen, StepReport
 from hpcps.telemetry.event_log import EventLog
-from hpcps.worker.batch_work import BatchWork
 from hpcps.worker.client import Array, WorkerClient
 from hpcps.worker.context import WorkerContext
-from hpcps.worker.epoch import Epoch
+from hpcps.worker.epoch import BatchWork, Epoch
 from hpcps.worker.interfaces import Fingerprints, LoopHooks, Stepper, WorkerInit
 
 __all__ = ["TrainingLoop"]

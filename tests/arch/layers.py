@@ -82,7 +82,7 @@ LIBRARIES = {
     " embedding.convert checkpoint.script_state checkpoint.export runtime.features runtime.job runtime.models",
     "h5py": "files.hdf5_file telemetry.step_tables torch.hdf5.checks torch.hdf5.samples",
     "pyarrow": "torch.files.cells torch.files.dataset torch.files.index torch.files.source"
-    " torch.files.parquet torch.files.paths torch.files.reader torch.files.table torch.files.text",
+    " torch.files.parquet torch.files.reader torch.files.table torch.files.text",
     "cupy": "kernels.gpu",
     "numpy": "policy kernels transport files protocol exchange comm compression telemetry worker server torch"
     " checkpoint embedding demo ddp forecast coordinator",
@@ -113,10 +113,9 @@ GATED = """
     protocol.control protocol.control_base protocol.control_wire protocol.batch_messages protocol.messages
     protocol.order_messages
     compression.rules
-    coordinator.batch_sizes coordinator.batches coordinator.cluster_facts coordinator.consistency coordinator.costs
+    coordinator.batch_sizes coordinator.batches coordinator.cluster_facts coordinator.consistency
     coordinator.lead_tracker coordinator.plan_length coordinator.position
-    coordinator.pauses coordinator.merge_waits
-    coordinator.balancing
+    coordinator.pauses coordinator.balancing
     coordinator.regrouping coordinator.router coordinator.speeds coordinator.state_machine
     worker.epoch worker.state_machine server.actions server.arrivals server.shard_state
     server.state_machine checkpoint.messages

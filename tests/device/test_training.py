@@ -23,8 +23,8 @@ from hpcps.core.config import CheckpointConfig, CommConfig, CompressionConfig, M
 from hpcps.core.layout import Piece, Shard
 from hpcps.runtime.job import Job
 from hpcps.torch.device.devices import accelerator
-from hpcps.torch.model.shard_values import ShardValues
 from hpcps.torch.reduce.chunk_transfers import ChunkTransfers
+from hpcps.torch.update.on_servers import ShardValues
 from hpcps.worker.step_metrics import StepMetrics
 
 KIND = "cuda" if torch.cuda.is_available() else "standin"

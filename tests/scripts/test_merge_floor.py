@@ -12,7 +12,7 @@ from local_step_scripts import AT_ONCE, BATCH, adam, assert_all, flat, make_data
 from local_write_scripts import ddp, final, native
 from ranks import run_ranks
 
-from hpcps.server.singular_floor import raise_singular_values_
+from hpcps.server.outer_optimizer import raise_singular_values_
 
 pytestmark = pytest.mark.slow
 FLOOR = {"floor": 1.8}

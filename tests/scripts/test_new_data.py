@@ -196,7 +196,7 @@ def test_a_finished_job_refuses_data_that_it_cannot_compare_unless_it_was_restar
 
 
 def test_a_blocked_stream_does_not_hold_up_a_finished_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("hpcps.torch.data.stream_probe._DEADLINE_S", 0.05)
+    monkeypatch.setattr("hpcps.torch.data.stream._DEADLINE_S", 0.05)
     released = threading.Event()
     assert run(tmp_path, one_loop, DAYS["stream"](0))
     with pytest.raises(DataError, match="cannot be compared"):

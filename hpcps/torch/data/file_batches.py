@@ -37,8 +37,7 @@ from hpcps.torch.files.dataset import FileDataset
 from hpcps.torch.files.order import FileOrder, Run
 from hpcps.torch.files.reader import LaneReader, unpack
 from hpcps.torch.files.table import Table, take, to_tensors
-from hpcps.worker.batch_work import BatchWork
-from hpcps.worker.epoch import Epoch
+from hpcps.worker.epoch import BatchWork, Epoch
 from hpcps.worker.training_loop import TrainingLoop
 
 __all__ = ["FileBatches"]

@@ -26,8 +26,7 @@ from hpcps.torch.data.micro_batches import MicroBatcher, check_micro_batch, rows
 from hpcps.torch.data.orders import NUM_FILLERS, EpochSampler
 from hpcps.torch.data.sampler import BalancedBatchSampler, JobSplitter
 from hpcps.torch.data.samples import DatasetProbe, digest_samples, is_built_in, reads_like, without_bypass
-from hpcps.torch.data.stream import Stream
-from hpcps.torch.data.stream_probe import StreamProbe, WatchedStream
+from hpcps.torch.data.stream import Stream, StreamProbe, WatchedStream
 from hpcps.torch.device.devices import accelerator, cpu_default_device
 from hpcps.torch.files.dataset import FileDataset
 from hpcps.torch.files.table import Table, to_tensors

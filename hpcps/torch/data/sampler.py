@@ -22,8 +22,7 @@ from hpcps.torch.data.epochs import Batch, EpochRunner, Reader, Rows
 from hpcps.torch.data.orders import NUM_FILLERS, DrawnOrder, Order, OrderSource
 from hpcps.torch.data.samples import DatasetProbe
 from hpcps.torch.device.rng import read_random, write_random
-from hpcps.worker.batch_work import BatchWork
-from hpcps.worker.epoch import Epoch
+from hpcps.worker.epoch import BatchWork, Epoch
 
 __all__ = ["BalancedBatchSampler", "JobSplitter"]
 

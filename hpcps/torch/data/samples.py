@@ -18,8 +18,7 @@ import numpy as np
 import torch
 from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
-from hpcps.protocol.order_messages import SampleSketch
-from hpcps.protocol.sample_numbers import differing_fields, varies
+from hpcps.protocol.order_messages import SampleSketch, differing_fields, varies
 from hpcps.torch.data.sketches import Buckets, project_rows, sketch_of
 from hpcps.torch.device.rng import SharedRng
 from hpcps.torch.hdf5.dataset import HDF5Dataset, to_bytes

@@ -8,7 +8,7 @@
 The *density* of a batch is its count, such as its targets that are not ignored, per sample. A loss with one count is
 weighted by its density, and the reduction divides by the group's, so no member waits for another. Micro-batches are
 *pooled* in the same way. Any other loss with counts, and one that is accumulated, first gets the group's totals
-(``worker/count_exchange.py``), which give each term its own factor.
+(`CountExchange`), which give each term its own factor.
 """
 
 from __future__ import annotations

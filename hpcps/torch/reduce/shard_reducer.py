@@ -14,7 +14,7 @@ from hpcps.torch.device.devices import accelerator
 from hpcps.torch.device.stage import GradientBuffer
 from hpcps.torch.model.flat import shaped
 from hpcps.torch.reduce.chunk_reducer import ChunkReducer
-from hpcps.torch.reduce.group_decisions import ShardedDecisions
+from hpcps.torch.reduce.reducer import ShardedDecisions
 from hpcps.worker.client import RequestHandle
 from hpcps.worker.context import WorkerContext
 from hpcps.worker.exchange import GroupExchange

@@ -7,7 +7,7 @@ import pytest
 from asking import Coordinator
 from ranks import as_read
 
-from hpcps.coordinator.costs import Costs
+from hpcps.coordinator.balancing import Costs
 from hpcps.core.config import CapacityConfig, PartitionConfig, RunConfig
 from hpcps.errors import DataError
 from hpcps.policy.assign import assign_samples

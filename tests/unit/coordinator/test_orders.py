@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from asking import Coordinator
 
-from hpcps.coordinator.sample_checks import SampleChecks
+from hpcps.coordinator.consistency import SampleChecks
 from hpcps.core.config import MAX_PLAN_BATCHES, RunConfig
 from hpcps.errors import DataError
 from hpcps.protocol.batch_messages import STREAM_SAMPLES, LoaderOpen, StepReport

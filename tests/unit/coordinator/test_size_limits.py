@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 from asking import Coordinator
 
+from hpcps.coordinator.batch_sizes import SizeLimits
 from hpcps.coordinator.batches import Loader
-from hpcps.coordinator.size_limits import SizeLimits
 from hpcps.core.config import CapacityConfig, PartitionConfig, RunConfig
 from hpcps.core.events import CapacityEvent, ChangeEvent, Event
 from hpcps.errors import PlanError

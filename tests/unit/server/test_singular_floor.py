@@ -11,8 +11,7 @@ from hpcps.core.config import MergeConfig
 from hpcps.core.layout import Piece, Shard, TensorSpec
 from hpcps.protocol.messages import Mark
 from hpcps.server.actions import Close
-from hpcps.server.outer_optimizer import OuterOptimizer
-from hpcps.server.singular_floor import raise_singular_values_
+from hpcps.server.outer_optimizer import OuterOptimizer, raise_singular_values_
 
 FACTOR = 1.8
 MOVED = Mark.TRAINED | Mark.MOVED
