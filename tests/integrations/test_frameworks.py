@@ -62,7 +62,7 @@ def test_parameters_equal_those_of_torchrun(run_mpi, torchrun, name, way, speeds
         flags += ["--set=capacity.warmup_steps=1000"]
     job = run(run_mpi, "hpcps", "launch", *flags, str(SCRIPTS / f"train_{name}.py"), way)
     assert "balancing behind forward" in job.output, job.output
-    assert "hpcps.worker.notices" not in job.output, job.output
+    assert " W hpcps rank" not in job.output, job.output
     found = results(run_mpi.folder, num_workers)
     sizes = [each.pop("sizes") for each in found]
     if name == "trainer":  # the adapter deals out whole batches, unless the loss is the script's own
@@ -133,4 +133,4 @@ def test_side_effects_between_micro_batches_are_torchruns(run_mpi, torchrun):
 def test_the_example_of_an_adapter_is_balanced(run_mpi, name):
     flags = ["--worker-num=2", "--emulate-speeds=3:1", "--emulate-sample-s=0.003"]
     job = run(run_mpi, "hpcps", "launch", *flags, str(ROOT / "examples" / f"with_{name}.py"))
-    assert "balancing behind forward" in job.output and "hpcps.worker.notices" not in job.output, job.output
+    assert "balancing behind forward" in job.output and " W hpcps rank" not in job.output, job.output

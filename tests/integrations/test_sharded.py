@@ -47,7 +47,7 @@ def compare(folder, script, *arguments):
 @pytest.mark.slow
 def test_fsdp_by_hand_and_through_accelerate_and_the_trainer(tmp_path):
     output, sizes = compare(tmp_path, "train_fsdp.py")
-    assert "hpcps.worker.notices" not in output and "the model is sharded" in output, output
+    assert " W hpcps rank" not in output and "the model is sharded" in output, output
     balanced = [part for part in sizes if sizes[part].count((12, 4)) > 8]
     assert balanced == ["by_hand", "compiled", "accelerate", "trainer"], sizes
 
@@ -56,7 +56,7 @@ def test_fsdp_by_hand_and_through_accelerate_and_the_trainer(tmp_path):
 @needs_deepspeed
 def test_zero_stages_1_and_2(tmp_path):
     output, sizes = compare(tmp_path, "train_deepspeed.py", "1", "2")
-    assert "hpcps.worker.notices" not in output, output
+    assert " W hpcps rank" not in output, output
     assert [part for part in sizes if sizes[part].count((12, 4)) > 8] == ["stage_1", "stage_2"], sizes
 
 
