@@ -189,14 +189,13 @@ def _run_once(
     may_have_lost = not is_intended or not (code or supervisor.jobs)
     has_lost_host = hosts.check(supervisor) if hosts is not None and may_have_lost else False
     reported_dir = supervisor.checkpoint_dir or reported_dir
-    is_intended &= not has_lost_host
     # A code that a rank has reported is its script's, such as that of sys.exit(-1), unless it stands for a signal.
     is_own_code = code == supervisor.code and code - 128 not in signal.valid_signals()
     has_died = supervisor.code == LOST or ((code > 128 or code == _PEER_DIED) and not is_own_code)
     return Outcome(
         code=code or (LOST if has_lost_host else 0),
-        is_intended=is_intended,
-        is_lost=not is_intended and (has_lost_host or (has_died and code != OUT_OF_MEMORY)),
+        is_intended=is_intended and not has_lost_host,
+        is_lost=has_lost_host or (has_died and not is_intended and code != OUT_OF_MEMORY),
         has_progressed=(saves_itself(request) and supervisor.has_trained) or _newest(request, reported_dir) != before,
         reported_dir=reported_dir,
         has_lost_host=has_lost_host,

@@ -80,15 +80,15 @@ def choose_groups(
     }
     best_s = min(each.cost_s for each in found.values())
     good = [choice for choice, each in found.items() if each.cost_s <= (1 + GAIN_FRAC) * best_s]
-    stay = favorite, present.grouping.period * bool(periods)
+    stay = favorite, present.grouping.period if periods else 0
     groups, period = min(good, key=lambda choice: (choice != stay, len(choice[0]), found[choice].cost_s))
     chosen = found[groups, period]
     reason = "one group" if len(groups) == 1 else counted(period, "local step") if period else "groups push gradients"
     if model.is_timed:
         reason += f"; predicted {format_seconds(chosen.seconds)} per global batch"
     if model.is_timed and len(groups) > 1:
-        whole = f", against {format_seconds(model.predict((tuple(speeds),)).seconds)} in one group"
-        reason += f" and up to {chosen.step_factor:.2f} times the steps" * bool(period) + whole
+        reason += f" and up to {chosen.step_factor:.2f} times the steps" if period else ""
+        reason += f", against {format_seconds(model.predict((tuple(speeds),)).seconds)} in one group"
     return GroupingDecision(
         grouping=Grouping.of(groups, generation=present.grouping.generation + 1, period=period),
         reason=reason,

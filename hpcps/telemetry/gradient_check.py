@@ -10,6 +10,7 @@ from pathlib import Path
 import numpy as np
 
 from hpcps.core.config import GRADIENT_SAMPLES
+from hpcps.core.units import counted
 
 __all__ = ["Recording", "check_gradients", "check_replicas", "doubt", "read_recordings"]
 
@@ -69,7 +70,7 @@ def check_gradients(reference: Sequence[Recording], ours: Sequence[Recording], *
         return f"gradient: not compared; {_obstacle(reference, ours)}"
     uneven = [step for step in differences if _is_uneven(reference, ours, step)]
     worst = max(differences.values())
-    steps = f"{len(differences)} step{'s' * (len(differences) > 1)}"
+    steps = counted(len(differences), "step")
     found = f"relative difference up to {worst:.1e} in {steps}, {len(uneven)} with unequal work"
     limit = _limit(ours)
     if worst > limit and is_lossy:
@@ -166,9 +167,7 @@ def _drift(run: Sequence[Recording]) -> str:
             trained = max(_norm(each - run[0].values[0]) for each in pair)
             drift_frac = _norm(pair[0] - pair[1]) / (trained or 1.0)
             if not drift_frac <= _DRIFT_FRAC:
-                return (
-                    f"ranks {run[0].rank} and {other.rank}, by {drift_frac:.1e} of the parameters' change in training"
-                )
+                return f"ranks {run[0].rank} and {other.rank}, by {drift_frac:.1e} of the change in training"
     return ""
 
 

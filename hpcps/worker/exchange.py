@@ -84,9 +84,9 @@ class GroupExchange:
         codecs = {codec for _, codec in config.compression.parsed_rules()} - {AUTO}
         is_lossy = not all(CodecSpec.parse(each).lossless for each in codecs)
         wants_links = self._transport.link.effective_rate(0.0) > 0 or is_lossy or config.comm.mode == "rma"
-        wants_links &= not self.use.is_followed_by_pushes(client)  # the pushes show these effects
+        is_pushed = self.use.is_followed_by_pushes(client)  # the pushes then show these effects
         memory_of = self._transport.memory_of
-        if wants_links and not client.spans_hosts(self._members):
+        if wants_links and not is_pushed and not client.spans_hosts(self._members):
             memory_of = _own_memory
         self._nodes = find_topology(self._members, (), memory_of).nodes
         self._node = next(node for node in self._nodes if client.rank in node)
@@ -217,9 +217,10 @@ class GroupExchange:
         """Add to the node's residuals and set the response residuals for the next plan, by segment. Collective."""
         self._attach()
         for turn in range(max(map(len, self._nodes))):
-            for segment, values in own.items() if self._node.index(self._client.rank) == turn else ():
-                if (memory := self._segments[segment].memory) and memory.residual is not None:
-                    memory.residual[:] += values
+            if self._node.index(self._client.rank) == turn:
+                for segment, values in own.items():
+                    if (memory := self._segments[segment].memory) and memory.residual is not None:
+                        memory.residual[:] += values
             self._client.gather_group([0.0], "the other workers to restore their residuals")
         if self._control is not None:
             self._control.keep_response_residuals(response)
@@ -252,8 +253,8 @@ class GroupExchange:
         while self.encoders:
             self.encoders.popitem()[1].residual()
         new = [each for each in self._segments if each.memory is None]
-        holds_residuals = self._client.rank == self._node[0] and len(self._nodes) > 1
-        holds_residuals &= self._client.config.compression.error_feedback
+        has_residuals = self._client.config.compression.error_feedback and len(self._nodes) > 1
+        holds_residuals = has_residuals and self._client.rank == self._node[0]
         row: list[float] = []
         for each in new:
             if holds_residuals and each.rule.codec != "none" and each.residual is None:

@@ -176,9 +176,11 @@ class ExchangeControl:
         ranges = _ranges_by_holder(plan, segment)
         found = self._ask([(rank, GetResiduals(segment, of_relay), NO_BYTES) for rank, of_relay in ranges])
         for own, body in zip(ranges.values(), found, strict=True):
+            if not body.size:
+                continue
             values = body.view(whole.dtype)
             at = 0
-            for part in own if body.size else ():
+            for part in own:
                 whole[part] += values[at : at + part.stop - part.start]
                 at += part.stop - part.start
         if plan.racks:  # a resumed run has the relays' residuals at the aggregators, so move them there too
@@ -294,8 +296,8 @@ class ExchangeControl:
 def _ranges_by_holder(plan: ExchangePlan, segment: int) -> dict[tuple[int, bool], list[slice]]:
     """Map (world rank, is relay) to the ranges of a segment that the rank sums, in plan order."""
     ranges: dict[tuple[int, bool], list[slice]] = {}
-    for chunk in plan.chunks if len(plan.nodes) > 1 else ():
-        if chunk.segment == segment:
+    for chunk in plan.chunks:
+        if chunk.segment == segment and len(plan.nodes) > 1:
             for holder in ((chunk.aggregator, False), *((relay, True) for relay in chunk.relays)):
                 ranges.setdefault(holder, []).append(slice(chunk.begin, chunk.end))
     return ranges

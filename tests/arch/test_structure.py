@@ -1,4 +1,4 @@
-"""Emulation and the measuring commands enter a job at one point each."""
+"""Emulation and the measuring commands enter a job at one point each, and no loop hides a condition."""
 
 from __future__ import annotations
 
@@ -34,3 +34,15 @@ def test_emulation_and_measurement_are_known_only_where_listed(name: str) -> Non
     found = {str(path.relative_to(PACKAGE)) for path in PACKAGE.rglob("*.py") if uses(path.read_text(), name)}
     assert found, "the name no longer exists"
     assert {each for each in found if not each.startswith(OUTSIDE_A_JOB)} == set(USERS[name].split())
+
+
+def hidden_conditions(source: str) -> list[int]:
+    """The lines of loops over ``x if c else ()``."""
+    loops = (node.iter for node in ast.walk(ast.parse(source)) if isinstance(node, ast.For | ast.comprehension))
+    choices = (each for each in loops if isinstance(each, ast.IfExp))
+    return [each.lineno for each in choices if {"()", "[]", "{}"} & set(map(ast.unparse, (each.body, each.orelse)))]
+
+
+def test_a_condition_is_an_if_and_not_a_loop_over_nothing() -> None:
+    assert hidden_conditions("for x in a if b else c: pass\nfor x in a if b else (): pass") == [2]
+    assert {path.name: lines for path in PACKAGE.rglob("*.py") if (lines := hidden_conditions(path.read_text()))} == {}

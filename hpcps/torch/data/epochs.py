@@ -119,8 +119,10 @@ class EpochRunner:
             if isinstance(steps := self._loop.stepper, Steps):
                 steps.reads.end_pass()
             peeked = self._loop.only_peeked(epoch)
-            if rng is not None:
-                rng.rewind() if peeked else rng.resync()
+            if rng is not None and peeked:
+                rng.rewind()
+            elif rng is not None:
+                rng.resync()
             if epoch is self._epoch:
                 for loop_hook in self._loop.hooks:
                     loop_hook.end_pass(peeked=peeked)

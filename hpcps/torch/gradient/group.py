@@ -240,7 +240,7 @@ class GroupGradients:
         """Keep a reduced gradient while the group's step ends without it, for the script to add to or step with."""
         state = self.state
         carries = self._is_unapplied and self._carries()
-        is_abandoned |= state.phase is Phase.ABANDONED
+        is_abandoned = is_abandoned or state.phase is Phase.ABANDONED
         weight = state.last.step_weight
         restores = [hook.save_unapplied() for hook in self.hooks] if carries else []
         yield
@@ -330,8 +330,8 @@ class GroupGradients:
         was_applied = state.phase is Phase.APPLIED
         is_kept = self._is_unapplied and self._is_kept(may_wait=self._may_split)
         is_discarded = is_kept and state.gradient.is_discarded
-        closes = state.custom_weight is not None or (is_same_loop and batch.micro == state.gradient.micro)
-        closes &= is_kept and state.phase is Phase.REDUCED
+        is_repeated = is_same_loop and batch.micro == state.gradient.micro
+        closes = is_kept and state.phase is Phase.REDUCED and (is_repeated or state.custom_weight is not None)
         self._closed = set(map(id, filter(has_gradient, self.reducer.params))) if closes else set()
         self._continue()
         if was_applied and not is_assigned:

@@ -218,8 +218,8 @@ def _holds_terms(root: Edge) -> bool:
             return True
         if (name := operation(edge[0])) in ("Add", "Sub", "Neg", "Mul", "Div") and edge not in seen:
             seen.add(edge)
-            is_added &= name not in ("Mul", "Div") or is_by_constant(edge[0])
-            stack += [(each, is_added) for _, each in input_edges(edge[0])]
+            is_linear = name not in ("Mul", "Div") or is_by_constant(edge[0])
+            stack += [(each, is_added and is_linear) for _, each in input_edges(edge[0])]
     return False
 
 

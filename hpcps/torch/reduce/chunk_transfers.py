@@ -63,9 +63,8 @@ class ChunkTransfers:
         self._copied = {number for number in sent if plan.chunks[number].segment in self.buffers}
         """The chunks that go to the host unencoded."""
         self._encoders = {}
-        for number in sorted(self._copied) if self.has_node_sum and self.encoder is not None else ():
-            if encoders[number].spec.codec in DEVICE_CODECS:
-                self._encoders[number] = encoders[number]
+        if self.has_node_sum and self.encoder is not None:
+            self._encoders = {n: encoders[n] for n in sorted(self._copied) if encoders[n].spec.codec in DEVICE_CODECS}
         self._copied -= self._copied if self.is_read_by_mpi else self._encoders.keys()
         self._spans = _spans([chunk.numel for chunk in plan.chunks])
         return [span.start for span in self._spans for _ in span]
@@ -74,16 +73,18 @@ class ChunkTransfers:
         """Start some complete spans: sum over the node if NCCL is used; copy to the host unless that is the total."""
         plan = self._plan
         stream = self._send_stream if nccl is None else nccl.stream
-        for span in self._spans if nccl is not None else ():
-            for segment, part in _merged(plan, span) if begin <= span.start < stop else ():
-                nccl.sum_(self.buffers[segment].local[part])  # type: ignore[union-attr]
-        if len(plan.nodes) == 1 and nccl is not None:
-            return Batch(stop=stop)
+        if nccl is not None:
+            for span in (each for each in self._spans if begin <= each.start < stop):
+                for segment, part in _merged(plan, span):
+                    nccl.sum_(self.buffers[segment].local[part])
+            if len(plan.nodes) == 1:
+                return Batch(stop=stop)
         with self._after_compute(stream):
             for segment, part in _merged(plan, filter(self._copied.__contains__, range(begin, stop))):
                 self.buffers[segment].download(part)
-            for segment, part in _merged(plan, self._of_peers(plan, range(begin, stop))) if nccl is not None else ():
-                self.buffers[segment].local[part].fill_(-0.0)  # adding -0.0 changes no bit, not even the sign of a zero
+            if nccl is not None:  # adding -0.0 changes no bit, not even the sign of a zero
+                for segment, part in _merged(plan, self._of_peers(plan, range(begin, stop))):
+                    self.buffers[segment].local[part].fill_(-0.0)
             for number in filter(self._encoders.__contains__, range(begin, stop)):
                 self._encode(number)
             is_ready = record_event(self.device, stream)

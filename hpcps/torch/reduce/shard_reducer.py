@@ -126,8 +126,9 @@ def _segment_rules(worker: WorkerContext, specs: Sequence[TensorSpec]) -> dict[S
     """Describe each flat space as a segment."""
     client = worker.client
     # With several optimizers, as in a GAN, a gradient that no step uses would enter a residual.
-    may_compress = not any(spec.part for spec in specs) and client.crosses_network(worker.roles.workers)
-    may_compress &= worker.config.sync_mode != "async" and worker.config.comm.reduce in ("auto", "servers")
+    is_single = not any(spec.part for spec in specs)
+    has_two_hops = worker.config.sync_mode != "async" and worker.config.comm.reduce in ("auto", "servers")
+    may_compress = is_single and has_two_hops and client.crosses_network(worker.roles.workers)
     rules = {}
     for space in dict.fromkeys(shard.space for shard in client.route.shards):
         shards = [shard for shard in client.route.shards if shard.space == space]
