@@ -16,11 +16,11 @@ MAY_IMPORT = {
     "core": "",
     "kernels": "",
     "policy": "",
-    "transport": "kernels",
+    "transport": "",
     "launch": "",
     "files": "kernels",
     "telemetry": "files",
-    "compression": "kernels policy",
+    "compression": "kernels",
     "protocol": "kernels compression.accumulator",
     "exchange": "kernels policy transport compression",
     "comm": "policy transport telemetry.event_log protocol exchange",
@@ -30,17 +30,17 @@ MAY_IMPORT = {
     "server": "kernels policy telemetry compression protocol comm.channel comm.tracing coordinator.service"
     " coordinator.progress_meter",
     "torch.nested": "",
-    "torch.intercept": "kernels torch.nested",
+    "torch.intercept": "torch.nested",
     "torch.hdf5": "",
     "torch.files": "kernels",
-    "torch.device": "kernels compression exchange worker",
+    "torch.device": "kernels compression worker",
     "torch.state": "protocol worker torch.intercept torch.device",
     "torch.metrics": "worker torch.intercept torch.state",
-    "torch.sharded": "torch.intercept torch.nested",
+    "torch.sharded": "torch.intercept",
     "torch.server": "kernels compression protocol torch.device",
     "torch.model": "kernels protocol worker torch.intercept torch.device torch.state torch.server",
-    "torch.reduce": "kernels transport.base compression exchange worker torch.device torch.model",
-    "torch.loss": "worker torch.intercept torch.device torch.nested torch.reduce",
+    "torch.reduce": "kernels compression worker torch.device torch.model",
+    "torch.loss": "worker torch.intercept torch.device torch.reduce",
     "torch.gradient": "worker torch.intercept torch.device torch.reduce torch.loss",
     "torch.update": "policy compression protocol worker torch.device torch.state torch.server torch.model torch.reduce"
     " torch.intercept torch.gradient",
@@ -54,7 +54,7 @@ MAY_IMPORT = {
     "runtime": "kernels policy transport launch telemetry comm coordinator.progress_meter worker server"
     " torch.intercept torch.device torch.server torch.model torch.gradient torch.update torch.step"
     " torch.metrics checkpoint embedding",
-    "torch.data": "policy protocol worker torch.hdf5 torch.device torch.state torch.loss torch.gradient torch.step"
+    "torch.data": "policy protocol worker torch.hdf5 torch.device torch.state torch.gradient torch.step"
     " torch.files runtime.job kernels",
     "root": "torch.hdf5 runtime",
     "torch": "embedding.convert embedding.modules runtime.job runtime.models root",
