@@ -25,7 +25,6 @@ __all__ = [
     "BREAK_EVEN_BYTES_PER_S",
     "CodecLimits",
     "CodecRules",
-    "LARGE_GRADIENT",
     "choose_codec",
     "codec_of_responses",
     "codec_of_rows",
@@ -48,10 +47,6 @@ _FLOAT64_CODECS = (Codec.NONE, Codec.FP32)
 _FP16_ROWS_BYTES_PER_S = 2.5e9
 """On slower links, fp16 rows save far more transfer time than the conversion takes."""
 
-_NUM_SUGGESTIONS = 3
-"""Parameter names that an error suggests."""
-LARGE_GRADIENT = 256.0
-"""A first gradient with a larger element is assumed to be scaled; its sums may overflow fp16."""
 _NUM_DISCARDS, _WITHIN_ROUNDS = 3, 200
 """This many runs of discarded gradients within this many rounds count as frequent. A loss scaler discards about one
 gradient in 2,000.
@@ -162,7 +157,7 @@ def _nearest(pattern: str, tensors: Sequence[TensorSpec]) -> str:
     names = list(dict.fromkeys(spec.name for spec in tensors))
     if not names:
         return "remove it"
-    near = difflib.get_close_matches(pattern, names, n=_NUM_SUGGESTIONS, cutoff=0.0)
+    near = difflib.get_close_matches(pattern, names, cutoff=0.0)
     return f"the closest names are {', '.join(repr(name) for name in near)}"
 
 

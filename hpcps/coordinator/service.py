@@ -200,7 +200,7 @@ class CoordinatorService:
             return
         if isinstance(message, ServerLoad):
             self._report_stale(message)
-            self._progress.evidence.note_load(message.server, busy_s=message.busy_s, seconds=message.seconds)
+            self._progress.evidence.exchange.note_load(message.server, busy_s=message.busy_s, seconds=message.seconds)
             if len(self.roles.servers) == 1:
                 return
         router = self._router

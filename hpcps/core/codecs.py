@@ -113,35 +113,22 @@ def _topk_bytes(numel: int, _: int, keep: int) -> int:
     return 16 + min(5 * count, count + numel // 127) + 2 * count
 
 
+def _cast(codec: Codec, itemsize: int, *, response: Codec, row: Codec) -> CodecEntry:
+    """A codec that sends each element in ``itemsize`` bytes; 0: in its own size."""
+    return CodecEntry(
+        name=codec.name.lower(),
+        number=codec,
+        wire_bytes=lambda numel, own_itemsize, _: (itemsize or own_itemsize) * numel,
+        response_codec=response,
+        row_codec=row,
+    )
+
+
 for _entry in (
-    CodecEntry(
-        name="none",
-        number=Codec.NONE,
-        wire_bytes=lambda numel, itemsize, _: itemsize * numel,
-        response_codec=Codec.NONE,
-        row_codec=Codec.NONE,
-    ),
-    CodecEntry(
-        name="fp32",
-        number=Codec.FP32,
-        wire_bytes=lambda numel, *_: 4 * numel,
-        response_codec=Codec.NONE,
-        row_codec=Codec.NONE,
-    ),
-    CodecEntry(
-        name="bf16",
-        number=Codec.BF16,
-        wire_bytes=lambda numel, *_: 2 * numel,
-        response_codec=Codec.BF16,
-        row_codec=Codec.BF16,
-    ),
-    CodecEntry(
-        name="fp16",
-        number=Codec.FP16,
-        wire_bytes=lambda numel, *_: 2 * numel,
-        response_codec=Codec.BF16,
-        row_codec=Codec.FP16,
-    ),
+    _cast(Codec.NONE, 0, response=Codec.NONE, row=Codec.NONE),
+    _cast(Codec.FP32, 4, response=Codec.NONE, row=Codec.NONE),
+    _cast(Codec.BF16, 2, response=Codec.BF16, row=Codec.BF16),
+    _cast(Codec.FP16, 2, response=Codec.BF16, row=Codec.FP16),
     CodecEntry(name="int8", number=Codec.INT8, wire_bytes=lambda numel, *_: _num_blocks(numel) + numel),
     CodecEntry(
         name="onebit",

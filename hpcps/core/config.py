@@ -5,13 +5,12 @@ A field's annotation holds its type, its range and one line of documentation, wh
 
 import re
 from dataclasses import dataclass
-from typing import Annotated, Literal, TypeAlias
+from typing import Annotated, Literal, NamedTuple, TypeAlias
 
 from msgspec import Meta
 
 from hpcps.core.codecs import CodecSpec, codec_names
 from hpcps.core.decay import DECAY_RULES
-from hpcps.core.purpose import Purpose, purpose_of
 from hpcps.core.setting_values import Example, Section, require
 from hpcps.core.units import MiB, parse_seconds
 from hpcps.errors import ConfigError
@@ -28,7 +27,6 @@ __all__ = [
     "GroupingConfig",
     "LAUNCH_VARIABLE",
     "LogConfig",
-    "MAX_PERIOD",
     "MAX_PLAN_BATCHES",
     "MergeConfig",
     "NUM_COMPARED_STEPS",
@@ -48,6 +46,24 @@ Natural: TypeAlias = Annotated[int, Meta(ge=0)]
 Positive: TypeAlias = Annotated[float, Meta(gt=0)]
 NonNegative: TypeAlias = Annotated[float, Meta(ge=0)]
 Fraction: TypeAlias = Annotated[float, Meta(ge=0, lt=1)]
+
+
+class Purpose(NamedTuple):
+    """How a job of ``hpcps probe`` or ``hpcps compare`` differs from training. Other modules ask for these effects.
+
+    Args:
+        stops_script: hpcps ends the script after some batch, and saves nothing.
+        needs_exact_times: step times are the result, so no estimate may replace them.
+        alternates_sizes: local batch sizes vary around equal ones, which separates fixed time from time per sample.
+        records_gradients: the first gradients are saved.
+        num_batches: global batches until the stop; 0: until the speeds are measured.
+    """
+
+    stops_script: bool
+    needs_exact_times: bool
+    alternates_sizes: bool
+    records_gradients: bool
+    num_batches: int
 
 
 class CapacityConfig(Section, frozen=True, kw_only=True):
@@ -80,7 +96,13 @@ class CapacityConfig(Section, frozen=True, kw_only=True):
     @property
     def purpose(self) -> Purpose:
         """What ``hpcps probe`` or ``hpcps compare`` asks of the job."""
-        return purpose_of(probe=self.probe, compare_batches=self.compare_batches)
+        return Purpose(
+            stops_script=self.probe,
+            needs_exact_times=self.probe,
+            alternates_sizes=self.probe and not self.compare_batches,
+            records_gradients=self.compare_batches > 0,
+            num_batches=self.compare_batches,
+        )
 
     @property
     def settle_steps(self) -> int:
@@ -258,13 +280,12 @@ class CompressionConfig(Section, frozen=True, kw_only=True):
     ] = 0.05
 
     def _check(self) -> None:
-        self.parsed_rules()
+        chooses = any(codec == "auto" for _, codec in self.parsed_rules())
         key = "compression.auto_codecs"
         codecs = [_codec_text(key, text, auto=False) for text in self.auto_codecs]
         require("none" in codecs, key, self.auto_codecs, "none among them", "add none")
         require(len(set(codecs)) == len(codecs), key, self.auto_codecs, "each codec once", "leave one out")
         bounded = self.error_feedback or self.max_error > 0
-        chooses = any(codec == "auto" for _, codec in self.parsed_rules())
         require(
             bounded or not chooses,
             "compression.max_error",
@@ -405,7 +426,7 @@ def _seconds(text: str) -> float:
         return 0.0
 
 
-MAX_PERIOD = 100_000
+_MAX_PERIOD = 100_000
 
 
 def period_in(local_steps: str) -> int:
@@ -516,9 +537,8 @@ class EmulateConfig(Section, frozen=True, kw_only=True):
 
     def _check(self) -> None:
         changes = self.parsed_script()
-        devices = [(change.step, change.is_server, change.index) for change in changes]
-        twice = len(set(devices)) < len(devices)
-        require(not twice, "emulate.script", self.script, "at most one change per device and step", "remove one")
+        is_unique = len({(change.step, change.is_server, change.index) for change in changes}) == len(changes)
+        require(is_unique, "emulate.script", self.script, "at most one change per device and step", "remove one")
         paced = bool(self.speeds) or any(not change.is_server for change in changes)
         remedy = "remove emulate.speeds and the worker entries of emulate.script, or remove the trace"
         require(not (self.trace and paced), "emulate.trace", self.trace, "no other source of worker speeds", remedy)
@@ -599,8 +619,8 @@ class RunConfig(Section, frozen=True, kw_only=True):
     checkpoint: CheckpointConfig = CheckpointConfig()
 
     def _check(self) -> None:
-        is_valid = self.local_steps in ("off", "auto") or 0 < self.fixed_period <= MAX_PERIOD
-        require(is_valid, "local_steps", self.local_steps, f"auto, off or 1 to {MAX_PERIOD}", "try auto")
+        is_valid = self.local_steps in ("off", "auto") or 0 < self.fixed_period <= _MAX_PERIOD
+        require(is_valid, "local_steps", self.local_steps, f"auto, off or 1 to {_MAX_PERIOD}", "try auto")
         has_groups = self.sync_mode != "sync" or not self.fixed_period
         require(has_groups, "local_steps", self.local_steps, "off in sync mode", "add --sync-mode hybrid")
         if self.ddp:

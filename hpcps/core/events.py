@@ -23,7 +23,6 @@ from hpcps.core.units import counted, format_bit_rate, format_bytes, format_seco
 __all__ = [
     "EVENT_VERSION",
     "ONE_HOST",
-    "PATH_NAMES",
     "SHARED_MEMORY",
     "SPAN_KINDS",
     "TRACE_REQUEST",
@@ -71,7 +70,7 @@ SPAN_KINDS = ("step", "compute", "reduce", "push", "apply", "answer", "share", "
 """Stored names, in the order in which they occur in a step."""
 SHARED_MEMORY, ONE_HOST = "shared memory", "the members of a group share one host"
 """The transport and the reduction's reason in a `PathEvent` on one host. Readers compare stored events with them."""
-PATH_NAMES = {
+_PATH_NAMES = {
     "rma": "one-sided pushes",
     "p2p": "messages between hosts",
     "mpi": "MPI collectives",
@@ -377,27 +376,19 @@ class PathEvent(Event, frozen=True, kw_only=True):
     codec: str = ""
 
     @property
-    def method(self) -> str:
-        """The chosen path, in words."""
-        return "within their host" if self.reason == ONE_HOST else PATH_NAMES.get(self.chosen, self.chosen)
-
-    @property
-    def evidence(self) -> str:
-        """The reason, with the measured rates."""
-        rates = [f"{format_bit_rate(rate)} by {PATH_NAMES.get(name, name)}" for name, rate in self.bytes_per_s.items()]
-        return f"{self.reason}; measured {', '.join(rates)}" if rates else self.reason
-
-    @property
     def headline(self) -> str:
         """Empty if an `ExchangeEvent` follows, which says more."""
         return "" if self.what == "reduction" and self.chosen != "torch" else self._choice()
 
     def _choice(self) -> str:
+        method = "within their host" if self.reason == ONE_HOST else _PATH_NAMES.get(self.chosen, self.chosen)
         codec = f", as {self.codec}" if self.codec not in ("", "none") else ""
-        return f"{_PATH_USES.get((self.what, self.optimizer_on), self.what)}: {self.method}{codec}"
+        return f"{_PATH_USES.get((self.what, self.optimizer_on), self.what)}: {method}{codec}"
 
     def __str__(self) -> str:
-        return self._choice() if self.evidence == ONE_HOST else f"{self._choice()} ({self.evidence})"
+        rates = [f"{format_bit_rate(rate)} by {_PATH_NAMES.get(name, name)}" for name, rate in self.bytes_per_s.items()]
+        evidence = f"{self.reason}; measured {', '.join(rates)}" if rates else self.reason
+        return self._choice() if evidence == ONE_HOST else f"{self._choice()} ({evidence})"
 
 
 class ScriptEvent(Event, frozen=True, kw_only=True):
@@ -627,11 +618,6 @@ class SharesEvent(Event, frozen=True, kw_only=True):
     counts: tuple[int, ...]
     reason: str
 
-    @property
-    def is_early(self) -> bool:
-        """Whether the sizes are those of the warm-up."""
-        return self.reason.startswith("warm-up")
-
     def __str__(self) -> str:
         sizes = ", ".join(f"{count} on rank {rank}" for rank, count in zip(self.workers, self.counts, strict=True))
         if len(self.workers) > _MAX_LISTED:
@@ -681,22 +667,27 @@ class CostsEvent(Event, frozen=True, kw_only=True):
         return f"sample costs were updated: {self.reason}"
 
 
-class GroupingEvent(Event, frozen=True, kw_only=True):
+class _GroupsEvent(Event, frozen=True, kw_only=True):
+    """A decision about the groups. Its reason has details, such as predictions, after a semicolon."""
+
+    generation: int
+    reason: str
+
+    @property
+    def headline(self) -> str:
+        """The text without the details."""
+        return str(self).removesuffix(self.reason) + self.reason.partition(";")[0]
+
+
+class GroupingEvent(_GroupsEvent, frozen=True, kw_only=True):
     """The groups of a generation, each as the world ranks of its workers.
 
     The rates are the predicted throughputs of the previous and the new groups; 0: unknown.
     """
 
-    generation: int
     groups: tuple[tuple[int, ...], ...]
     before_samples_per_s: float
     samples_per_s: float
-    reason: str
-
-    @property
-    def headline(self) -> str:
-        """The text without the predictions."""
-        return str(self).removesuffix(self.reason) + self.reason.partition(";")[0]
 
     def __str__(self) -> str:
         groups = "; ".join(", ".join(map(str, group)) for group in self.groups)
@@ -705,36 +696,22 @@ class GroupingEvent(Event, frozen=True, kw_only=True):
         return f"worker groups are now {groups}: {self.reason}"
 
 
-class GroupingFixedEvent(Event, frozen=True, kw_only=True):
+class GroupingFixedEvent(_GroupsEvent, frozen=True, kw_only=True):
     """The groups will not change again."""
-
-    generation: int
-    reason: str
 
     def __str__(self) -> str:
         return f"worker groups are now fixed: {self.reason}"
 
 
-class GroupingKeptEvent(Event, frozen=True, kw_only=True):
+class GroupingKeptEvent(_GroupsEvent, frozen=True, kw_only=True):
     """The groups stay, because no others are predicted to be better. The period of their local steps may change."""
-
-    generation: int
-    reason: str
-
-    @property
-    def headline(self) -> str:
-        """The text without the predictions."""
-        return str(self).partition(";")[0]
 
     def __str__(self) -> str:
         return f"worker groups are kept for now: {self.reason}"
 
 
-class RowsEvent(Event, frozen=True, kw_only=True):
+class RowsEvent(_GroupsEvent, frozen=True, kw_only=True):
     """The same groups start a new generation, because embedding rows migrate."""
-
-    generation: int
-    reason: str
 
     def __str__(self) -> str:
         return f"migrating embedding rows: {self.reason}"

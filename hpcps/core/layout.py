@@ -219,9 +219,7 @@ class Grouping:
         return {rank: group for group in self.groups for rank in group.workers}
 
 
-def digest(value: object) -> str:
-    """Hash any dataclass of this module so that ranks can compare it."""
-    if not dataclasses.is_dataclass(value) or isinstance(value, type):
-        raise PlanError(f"cannot hash {type(value).__name__}: need a dataclass of hpcps.core.layout")
+def digest(value: Route | Grouping | Roles) -> str:
+    """Hash a layout so that ranks can compare it."""
     text = json.dumps(dataclasses.asdict(value), sort_keys=True, separators=(",", ":"))
     return hashlib.sha256(text.encode()).hexdigest()[:16]

@@ -27,9 +27,8 @@ TESTED_VERSIONS = {
 @dataclass(slots=True)
 class _Installed:
     left_out: Use = field(default_factory=lambda: Use(0))
-    replacements: dict[tuple[int, str], object] = field(default_factory=dict)
-    makers: dict[tuple[int, str], object] = field(default_factory=dict)
-    """The code that has made each replacement."""
+    replacements: dict[tuple[int, str], tuple[object, object]] = field(default_factory=dict)
+    """Each with the code that has made it."""
     lock: threading.RLock = field(default_factory=threading.RLock)
 
 
@@ -56,16 +55,15 @@ def patch(owner: Any, name: str, wrap: Callable[[Any], Any]) -> None:
     with _installed.lock:
         if not is_patched(owner, name):
             replacement = wrap(getattr(owner, name))
-            _installed.replacements[id(owner), name] = replacement
-            _installed.makers[id(owner), name] = maker
+            _installed.replacements[id(owner), name] = replacement, maker
             setattr(owner, name, replacement)
-        elif _installed.makers[id(owner), name] is not maker:
+        elif _installed.replacements[id(owner), name][1] is not maker:
             raise LookupError(f"cannot patch {name} of {row.owner} twice; extend the first patch")
 
 
 def is_patched(owner: Any, name: str) -> bool:
     """Return whether an attribute is hpcps's replacement, or another library's wrapper of that."""
-    replacement = _installed.replacements.get((id(owner), name))
+    replacement, _ = _installed.replacements.get((id(owner), name), (None, None))
     if replacement is None:
         return False
     return inspect.unwrap(getattr(owner, name), stop=lambda each: each is replacement) is replacement

@@ -81,9 +81,8 @@ def find_topology(
     for rank in workers:
         hosts.setdefault(memory_of(rank), []).append(rank)
     server_hosts: dict[int, list[int]] = {}
-    uses_servers = len(hosts) > 1 or not is_for_sums
     for rank in sorted(servers):
-        if uses_servers and memory_of(rank) not in hosts:
+        if memory_of(rank) not in hosts and (len(hosts) > 1 or not is_for_sums):
             server_hosts.setdefault(memory_of(rank), []).append(rank)
     return Topology(nodes=tuple(map(tuple, hosts.values())), servers=tuple(map(tuple, server_hosts.values())))
 

@@ -174,8 +174,8 @@ class Forecast:
         return "compute" if self.best_s <= COMPUTE_BOUND_FACTOR * self.compute_s else "communication and waiting"
 
 
-def forecast(scenario: Scenario, modes: Sequence[str] = MODES) -> Forecast:
-    """Balance and group the workers as a run would, and predict the time of a global batch in some modes.
+def forecast(scenario: Scenario, modes: Sequence[str] = ()) -> Forecast:
+    """Balance and group the workers as a run would, and predict the time of a global batch in some modes, or in all.
 
     Raises:
         PlanError: the caps do not hold the global batch.
@@ -192,9 +192,7 @@ def forecast(scenario: Scenario, modes: Sequence[str] = MODES) -> Forecast:
     least_s = max(sizes.best_s, COORDINATOR_S * len(ranks))  # the cost model lets groups share fractions of a sample
     whole = GroupingDecision(grouping=Grouping.of([ranks], generation=0))
     outlooks = {}
-    for mode in modes:
-        if scenario.is_ddp and mode == "async":
-            continue
+    for mode in modes or MODES[: 2 if scenario.is_ddp else None]:
         model = CostModel(workers, scenario.cluster_in(mode))
         decision = whole
         if mode == "hybrid":

@@ -24,9 +24,8 @@ from hpcps.protocol.control_base import ControlMessage
 from hpcps.protocol.control_wire import decode_control, encode_control
 from hpcps.server.context import ServerContext
 from hpcps.server.feature import Feature
-from hpcps.server.load import LoadMeter, measure_throughput
 from hpcps.server.parts import MakeRule, ServerParts
-from hpcps.server.stats import ServerStats
+from hpcps.server.stats import LoadMeter, ServerStats, measure_throughput
 from hpcps.telemetry.event_log import EventLog
 
 __all__ = ["ServerLoop"]

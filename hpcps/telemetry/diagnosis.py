@@ -50,7 +50,11 @@ REPORTED_FRAC = 0.05
 
 
 class Evidence:
-    """Collects the events of a run, other than steps, that the diagnosis needs."""
+    """Collects the events of a run, other than steps, that the diagnosis needs.
+
+    Attributes:
+        exchange: the evidence about servers and links.
+    """
 
     def __init__(self, config: RunConfig) -> None:
         self._config = config
@@ -60,7 +64,7 @@ class Evidence:
         self._slowdowns: dict[int, float] = {}
         """By rank: its slowdown factor since the start."""
         self._changed_s: dict[int, float] = {}
-        self._exchange = ExchangeCauses(config)
+        self.exchange = ExchangeCauses(config)
         self._why_equal = ""
         """Why no work of a DDP script moves, with the remedy."""
         self._has_later_sizes = False
@@ -68,7 +72,7 @@ class Evidence:
 
     def note(self, event: Event) -> None:
         """Record any event. Events must arrive in time order."""
-        self._exchange.note(event)
+        self.exchange.note(event)
         match event:
             case RunEvent():
                 self._began_s = event.began_s
@@ -84,10 +88,6 @@ class Evidence:
             case ChangeEvent():
                 self._slowdowns[event.worker] = self._slowdowns.get(event.worker, 1.0) * event.ratio
                 self._changed_s[event.worker] = event.t_s
-
-    def note_load(self, server: int, *, busy_s: float, seconds: float) -> None:
-        """Record that a server was busy for ``busy_s`` of an interval."""
-        self._exchange.note_load(server, busy_s=busy_s, seconds=seconds)
 
     def diagnose(self, steps: Mapping[int, npt.ArrayLike]) -> Diagnosis | None:
         """Diagnose the run; None if no step has samples.
@@ -111,8 +111,8 @@ class Evidence:
             or _memory(self._capacity, uneven / possible)
             or self._straggler(groups, uneven / possible, s_star=s_star)
         )
-        exchange = [*self._exchange.lookups(groups, between)] or [self._exchange.describe(groups, between)]
-        findings = self._exchange.blame_cores([waiting, *exchange, *self._throttled(workers)])
+        exchange = [*self.exchange.lookups(groups, between)] or [self.exchange.describe(groups, between)]
+        findings = self.exchange.blame_cores([waiting, *exchange, *self._throttled(workers)])
         findings = [each for each in findings if each.lost_frac >= REPORTED_FRAC or each.kind == "even"]
         findings.sort(key=lambda each: -each.lost_frac)
         is_unadapted = waiting.kind == "slowest" and _has_equal_sizes(workers)
@@ -132,7 +132,7 @@ class Evidence:
             possible_samples_per_s=possible,
             s_star=s_star,
             workers=tuple(workers),
-            busy_frac=self._exchange.busy_frac(),
+            busy_frac=self.exchange.busy_frac(),
             findings=tuple(findings),
         )
 
@@ -146,7 +146,7 @@ class Evidence:
 
     @property
     def _has_common_pace(self) -> bool:
-        has_local_steps = self._config.wants_local_steps and self._exchange.optimizer_on != "servers"
+        has_local_steps = self._config.wants_local_steps and self.exchange.optimizer_on != "servers"
         return has_local_steps and self._config.sync_mode == "hybrid"
 
     def _kept_equal(self, workers: Sequence[WorkerTimes], lost_frac: float) -> Finding | None:

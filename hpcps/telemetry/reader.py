@@ -24,7 +24,7 @@ import numpy.typing as npt
 from hpcps.core import events as schema
 from hpcps.core.events import EVENT_VERSION, Event, RunEvent, StepEvent
 from hpcps.errors import DataError, HpcpsError
-from hpcps.telemetry.step_tables import Steps, as_steps, join_steps, read_steps
+from hpcps.telemetry.event_log import Steps, as_steps, join_steps, read_steps
 
 __all__ = ["RunEvents", "RunReader", "SILENT_S", "STRETCH_STEPS", "read_run"]
 
@@ -278,10 +278,6 @@ def _decode_known(line: bytes) -> Event | None:
     return _to_event(msgspec.json.decode(line)) if _HEADS.decode(line).event in _KINDS else None
 
 
-def _decode_v2(line: bytes) -> Event | None:
-    return _to_event(_upgrade_line(line))
-
-
 def _to_event(fields: dict[str, Any]) -> Event | None:
     if fields["event"] == "run" and isinstance(fields.get("config"), dict):
         fields["config"] = current_settings(fields["config"])
@@ -324,8 +320,8 @@ def current_settings(stored: Mapping[str, Any], prefix: str = "") -> dict[str, A
 # That format has no progress, network or end events, and no start time that all ranks share.
 
 
-def _upgrade_line(line: bytes) -> dict[str, Any]:
-    """Parse one line. Fields that today's event lacks stay in the result.
+def _decode_v2(line: bytes) -> Event | None:
+    """Parse one line; None if today's format has no such event.
 
     Raises:
         ValueError: the line is not an event of format 2.
@@ -334,9 +330,10 @@ def _upgrade_line(line: bytes) -> dict[str, Any]:
     try:
         if fields["v"] != _VERSION_2:
             raise ValueError(f"a line of format {fields['v']} in a file of format {_VERSION_2}")
-        return {**fields, "event": str(fields["event"]), **_new_fields(fields)}
+        fields = {**fields, "event": str(fields["event"]), **_new_fields(fields)}
     except (KeyError, TypeError, AttributeError) as error:
         raise ValueError(f"a field is missing or has the wrong type: {error}") from error
+    return _to_event(fields)
 
 
 def _new_fields(old: dict[str, Any]) -> dict[str, Any]:

@@ -19,7 +19,6 @@ from hpcps.errors import DataError
 from hpcps.telemetry.diagnosis import REPORTED_FRAC, SETTLE_STEPS, Evidence
 from hpcps.telemetry.findings import STEP_FIELDS, Diagnosis, WorkerTimes
 from hpcps.telemetry.reader import RunEvents
-from hpcps.telemetry.step_tables import Steps
 
 __all__ = ["Check", "balances", "compare_throughput", "diagnose", "gain", "queue_lengths", "step_times"]
 
@@ -34,10 +33,11 @@ def diagnose(run: RunEvents) -> Diagnosis:
         DataError: no step has samples.
     """
     changes = (*run.changes, *run.groupings, *run.codecs, *run.moves, *run.exchanges[1:])
-    since_s = max([_settled_s(run), *(change.t_s for change in changes)])
+    settled_s = next((each.t_s for each in run.shares if not each.reason.startswith("warm-up")), float("-inf"))
+    since_s = max([settled_s, *(change.t_s for change in changes)])
     steps = {}
     for rank, own in run.by_rank().items():
-        late = _steady(own, since_s)
+        late = own[(np.arange(len(own)) >= SETTLE_STEPS) & (own.t_s - own.step_s >= since_s)]
         some = late if len(late) >= MIN_STEPS else own[-min(MIN_STEPS, max(1, len(own) - 1)) :]
         steps[rank] = np.column_stack([some[name] for name in STEP_FIELDS])
     evidence = Evidence(run.runs[0].config if run.runs else RunConfig())
@@ -48,16 +48,6 @@ def diagnose(run: RunEvents) -> Diagnosis:
         remedy = "load batches with a DistributedLoader, which counts them" if steps else "wait until training starts"
         raise DataError(f"cannot diagnose run {str(run.folder)!r}: got no step with samples, need some; {remedy}")
     return diagnosis
-
-
-def _settled_s(run: RunEvents) -> float:
-    """Return the time of the first speed-based batch sizes, or minus infinity if there were none."""
-    return next((shares.t_s for shares in run.shares if not shares.is_early), float("-inf"))
-
-
-def _steady(steps: Steps, since_s: float) -> Steps:
-    late: Steps = steps[(np.arange(len(steps)) >= SETTLE_STEPS) & (steps.t_s - steps.step_s >= since_s)]
-    return late
 
 
 # Checks that balancing works: step times, server queues, and the estimated or measured gain over equal batches.

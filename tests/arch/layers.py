@@ -80,7 +80,7 @@ LIBRARIES = {
     " embedding.lookups"
     " embedding.tables embedding.weight embedding.contents embedding.state"
     " embedding.convert checkpoint.script_state checkpoint.export runtime.features runtime.job runtime.models",
-    "h5py": "files.hdf5_file telemetry.step_tables torch.hdf5.checks torch.hdf5.samples",
+    "h5py": "files.hdf5_file telemetry.event_log torch.hdf5.checks torch.hdf5.samples",
     "pyarrow": "torch.files.cells torch.files.dataset torch.files.index torch.files.source"
     " torch.files.parquet torch.files.reader torch.files.table torch.files.text",
     "cupy": "kernels.gpu",

@@ -21,9 +21,8 @@ from hpcps.core.events import (
     SharesEvent,
     StepEvent,
 )
-from hpcps.telemetry.event_log import LINE_STEPS
+from hpcps.telemetry.event_log import LINE_STEPS, StepTables, as_steps
 from hpcps.telemetry.reader import RunEvents
-from hpcps.telemetry.step_tables import StepTables, as_steps
 
 __all__ = ["made_run", "recorded", "save"]
 

@@ -15,7 +15,6 @@ from functools import partial
 import numpy as np
 import torch
 
-from hpcps.compression.rules import LARGE_GRADIENT
 from hpcps.errors import DataError
 from hpcps.torch.device.arrays import read_together
 from hpcps.torch.device.encoder import choose_encoder, enter, is_encoded
@@ -32,6 +31,9 @@ from hpcps.worker.exchange_control import SegmentRule
 from hpcps.worker.step_state import GroupSum
 
 __all__ = ["ChunkReducer", "Residuals"]
+
+_LARGE_GRADIENT = 256.0
+"""A first gradient with a larger element is assumed to be scaled; its sums may overflow fp16."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -272,7 +274,7 @@ class ChunkReducer(Reducer):
         """Whether a gradient under the fp16 codec looks loss-scaled. A non-finite gradient does."""
         narrow = [segment.flat for segment in self._segments if segment.rule.codec == "fp16"]
         largest = read_together([torch.linalg.vector_norm(flat, torch.inf) for flat in narrow])
-        return not all(each <= LARGE_GRADIENT for each in largest)
+        return not all(each <= _LARGE_GRADIENT for each in largest)
 
     def _new_params_digest(self) -> float:
         """A fingerprint of the parameters that the other members may not know about yet; 0 if there are none."""

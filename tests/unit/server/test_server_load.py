@@ -11,8 +11,7 @@ from hpcps import kernels
 from hpcps.core.events import LoadEvent
 from hpcps.protocol.control import ServerLoad
 from hpcps.protocol.control_wire import decode_control, encode_control
-from hpcps.server.load import LoadMeter, measure_throughput
-from hpcps.server.stats import ServerStats
+from hpcps.server.stats import LoadMeter, ServerStats, measure_throughput
 
 
 @dataclass

@@ -73,7 +73,7 @@ def test_the_line_names_the_bottleneck(
     compute_s: tuple[float, ...], busy_frac: float, said: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     job = Made(compute_s, step_s=0.1)
-    job.meter.evidence.note_load(0, busy_s=busy_frac, seconds=1.0)
+    job.meter.evidence.exchange.note_load(0, busy_s=busy_frac, seconds=1.0)
     job.train(20)
     job.train(20)
     assert capsys.readouterr().err.splitlines() == [

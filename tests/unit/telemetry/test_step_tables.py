@@ -18,7 +18,6 @@ from hpcps.core.config import RunConfig
 from hpcps.core.events import RunEvent, StepEvent, TraceEvent
 from hpcps.errors import DataError
 from hpcps.telemetry import event_log as metrics
-from hpcps.telemetry import step_tables as steps
 from hpcps.telemetry.event_log import EventLog
 from hpcps.telemetry.logs import archive_previous_run
 from hpcps.telemetry.reader import RunReader, read_run
@@ -28,7 +27,7 @@ from hpcps.telemetry.reader import RunReader, read_run
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
     """10 lines, then tables of 16, 32, 64, ... rows."""
     monkeypatch.setattr(metrics, "LINE_STEPS", 10)
-    monkeypatch.setattr(steps, "FIRST_ROWS", 16)
+    monkeypatch.setattr(metrics, "FIRST_ROWS", 16)
 
 
 def begin(folder: Path, began_s: float = 1.0) -> EventLog:
