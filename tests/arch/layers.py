@@ -42,8 +42,8 @@ MAY_IMPORT = {
     "torch.reduce": "kernels compression worker torch.device torch.model",
     "torch.loss": "worker torch.intercept torch.device torch.reduce",
     "torch.gradient": "worker torch.intercept torch.device torch.reduce torch.loss",
-    "torch.update": "policy compression protocol worker torch.device torch.state torch.server torch.model torch.reduce"
-    " torch.intercept torch.gradient",
+    "torch.update": "kernels policy compression protocol worker torch.device torch.state torch.server torch.model"
+    " torch.reduce torch.intercept torch.gradient",
     "torch.step": "protocol worker torch.nested torch.intercept torch.device torch.model torch.gradient torch.update",
     "checkpoint": "kernels files protocol comm.channel coordinator worker server torch.device torch.state"
     " torch.server torch.model torch.reduce torch.gradient torch.update torch.step",

@@ -16,8 +16,8 @@ BUDGETS = {
     "cli": 2891,
     "comm": 658,
     "compression": 369,
-    "coordinator": 2034,
-    "core": 2097,
+    "coordinator": 2014,
+    "core": 2089,
     "ddp": 4332,
     "demo": 143,
     "embedding": 3065,
@@ -28,13 +28,13 @@ BUDGETS = {
     "kernels": 1163,
     "launch": 1487,
     "policy": 1779,
-    "protocol": 673,
+    "protocol": 668,
     "runtime": 2038,
-    "server": 1479,
+    "server": 1476,
     "telemetry": 2073,
-    "torch": 11814,
+    "torch": 11780,
     "transport": 1763,
-    "worker": 4015,
+    "worker": 4005,
 }
 """By folder of hpcps/; "." stands for the files at its top."""
 SLACK = 150

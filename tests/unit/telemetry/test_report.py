@@ -16,6 +16,7 @@ import pytest
 from hpcps.core.cluster import HostLink
 from hpcps.core.config import EmulateConfig, RunConfig
 from hpcps.core.events import EVENT_VERSION, Event, RunEvent, Span, StepEvent
+from hpcps.core.instances import subclasses
 from hpcps.errors import DataError
 from hpcps.telemetry.diagnosis import SETTLE_STEPS
 from hpcps.telemetry.event_log import EventLog
@@ -91,7 +92,8 @@ def test_written_events_are_read_back(tmp_path: Path) -> None:
         tuple[HostLink, ...]: (HostLink(host="a", way="messages"),),
         RunConfig: RunConfig(emulate=EmulateConfig(speeds=(3.0, 1.0), script=("300:0=1",))),
     }  # fmt: skip
-    kinds = sorted(Event.__subclasses__(), key=lambda kind: kind is not RunEvent)
+    kinds = [kind for kind in subclasses([Event]) if not kind.__subclasses__()]
+    kinds.sort(key=lambda kind: (kind is not RunEvent, kind.__name__))
     made = []
     for kind in kinds:
         own = {name: hint for name, hint in get_type_hints(kind).items() if name not in ("t_s", "rank")}
