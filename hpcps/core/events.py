@@ -377,8 +377,9 @@ class PathEvent(Event, frozen=True, kw_only=True):
 
     @property
     def headline(self) -> str:
-        """Empty if an `ExchangeEvent` follows, which says more."""
-        return "" if self.what == "reduction" and self.chosen != "torch" else self._choice()
+        """Only torch's reduction has a line, with the reason; an `ExchangeEvent` follows the others."""
+        of_reduction = str(self) if self.chosen == "torch" else ""
+        return of_reduction if self.what == "reduction" else self._choice()
 
     def _choice(self) -> str:
         method = "within their host" if self.reason == ONE_HOST else _PATH_NAMES.get(self.chosen, self.chosen)

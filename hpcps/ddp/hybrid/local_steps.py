@@ -225,7 +225,7 @@ class LocalSteps:
         )
         if not self._has_optimizer_stepped:  # the groups may form between two micro-batches
             self._groups.carried.begin(1.0)
-        self._worker.notices.say("the groups merge the model before it is read, but no optimizer or other state")
+        self._worker.notices.say("each group keeps its own optimizer state, and other state from weights or gradients")
 
     def _explain_ties(self, model: Model) -> None:
         """Say once that a collective of all workers keeps the groups in lockstep."""

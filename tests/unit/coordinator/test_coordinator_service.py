@@ -154,6 +154,11 @@ def test_the_console_names_the_path_of_the_gradients_once(caplog: pytest.LogCapt
     assert caplog.messages == ["gradients are summed within one host, uncompressed"]
 
 
+def test_the_console_says_why_torch_sums_the_gradients() -> None:
+    path = PathEvent(what="reduction", chosen="torch", reason="the model is sharded", optimizer_on="workers")
+    assert path.headline == "how workers sum their gradients: NCCL or gloo (the model is sharded)"
+
+
 def test_the_console_has_short_lines_and_the_file_their_evidence(caplog: pytest.LogCaptureFixture) -> None:
     service = Bench().coordination
     links = {"hosts": ((3,), (4,)), "num_nodes": 2, "link_bytes_per_s": (3e7, 3e7), "fractions": (0.5, 0.5)}
