@@ -113,7 +113,7 @@ def _collect(
             with _timeout(is_first=not hint.rank):
                 world = _join()
                 library = world.library
-                check_world(hint, mpi_size=world.size, library=library)
+                check_world(hint, mpi_size=world.size, library=library, worker_num=config.worker_num)
                 ranks = _collect_together(world, own, errors, _folders(config, is_alone=False))
                 return _try_paths(world, config, ranks)
         if is_installed("mpi4py"):

@@ -179,7 +179,7 @@ def _start_mpi(process: ProcessState, hint: LauncherHint, resolved: Resolved, *,
     with warn_of_silent_peers(hint.rank or 0, after_s=_CONNECT_WARNING_S):
         world = open_world(versions=versions, gpus=gpus, settings=settings, component=component_of(os.environ))
     install_hooks(process, rank=world.rank, abort=world.abort if world.size > 1 else None)
-    check_world(hint, mpi_size=world.size, library=world.library)
+    check_world(hint, mpi_size=world.size, library=world.library, worker_num=resolved.config.worker_num)
     if hint.launcher == "srun" and process.link.is_launched and process.wait_for_ranks is None:
         process.wait_for_ranks = synchronize_finalize()
     return world

@@ -37,6 +37,18 @@ def test_launcher_with_many_ranks_and_a_world_of_one_is_refused(run_mpi: RunMpi,
     assert job.wait_until_gone(5.0) == []
 
 
+@pytest.mark.slow
+def test_rank_0_of_a_launcher_that_hides_the_size_trains_alone_only_if_told(run_mpi: RunMpi) -> None:
+    def run(*flags: str) -> tuple[int, str]:
+        words = [sys.executable, "-m", "hpcps", "run", *flags, run_mpi.script(ALONE)]
+        job = run_mpi.finish(*run_mpi.start(words, {"PALS_RANKID": "0"}))
+        return job.rc, job.output
+
+    code, output = run()
+    assert code != 0 and "need --worker-num 1 to run alone" in output, output
+    assert run("--worker-num=1") == (0, "a world of 1\n")
+
+
 def test_a_missing_mpi_is_one_message(run_mpi: RunMpi) -> None:
     environ = {"OMPI_COMM_WORLD_SIZE": "2", "OMPI_COMM_WORLD_RANK": "0", "MPI4PY_LIBMPI": "/no/libmpi.so"}
     words = [sys.executable, "-m", "hpcps", "run", run_mpi.script(ALONE)]

@@ -98,12 +98,20 @@ def test_hints_of_launchers(environ: dict[str, str], expected: LauncherHint | No
         (None, 1),
         (hint("srun", 1, 0, "SLURM_NTASKS"), 1),
         (hint("srun", 4, 0, "SLURM_NTASKS"), 4),
-        (hint("aprun", 0, 0, "ALPS_APP_PE"), 1),
         (hint("aprun", 0, 2, "ALPS_APP_PE"), 4),
     ],
 )
 def test_a_world_as_large_as_the_launcher_says_passes(found: LauncherHint | None, mpi_size: int) -> None:
     check_world(found, mpi_size=mpi_size, library="Open MPI v5.0.11")
+
+
+def test_only_rank_0_of_a_launcher_without_a_size_runs_alone_and_only_if_told() -> None:
+    first, second = (hint("aprun", 0, rank, "ALPS_APP_PE") for rank in range(2))
+    check_world(first, mpi_size=1, library="MPICH", worker_num=1)
+    with pytest.raises(LaunchError, match="sees a world of 1, need --worker-num 1 to run alone; start with the mpirun"):
+        check_world(first, mpi_size=1, library="MPICH")
+    with pytest.raises(LaunchError, match="need 2 or more"):
+        check_world(second, mpi_size=1, library="MPICH", worker_num=1)
 
 
 @pytest.mark.parametrize(
@@ -200,6 +208,8 @@ def test_mpi_defaults_leave_what_the_user_set(
     environ: dict[str, str], has_fabric: bool, exceed: bool, expected: dict[str, str]
 ) -> None:
     eager = {"OMPI_MCA_btl_tcp_eager_limit": "262144"}
+    if has_fabric:
+        expected = expected | {"RDMAV_FORK_SAFE": "1", "CXI_FORK_SAFE": "1", "CXI_FORK_SAFE_HP": "1"}
     facts = {"has_fabric": has_fabric, "ranks_exceed_cores": exceed, "installed": "mpich".__eq__}
     assert mpi_defaults(environ, **facts) == expected | eager
     assert mpi_defaults(environ | eager, **facts) == expected
