@@ -84,6 +84,7 @@ class CheckpointClient(LoopHooks):
     Attributes:
         loop: the argument.
         config: the settings in force; nothing is saved without a directory.
+        named: the settings that the user has set, even if to their defaults.
         objects: the script's objects that are saved too, by name.
         state: saves and restores the script; None until the script creates an optimizer.
         replay: leads a resumed script back to the place of the checkpoint.
@@ -94,6 +95,7 @@ class CheckpointClient(LoopHooks):
 
     def __init__(self, loop: TrainingLoop, *, close_job: Callable[[], None]) -> None:
         self.config = loop.config.checkpoint
+        self.named: frozenset[str] = frozenset()
         self.objects: dict[str, Any] = {}
         self.state: WorkerState | None = None
         self.replay = Replay(loop, lambda: self._state)
@@ -146,15 +148,18 @@ class CheckpointClient(LoopHooks):
     # --- called by Job ---------------------------------------------------------------------------------
 
     def configure(self, directory: str, objects: dict[str, Any], wanted: Mapping[str, object]) -> None:
-        """Apply the arguments of ``job.checkpoint`` where the run's settings have their defaults."""
+        """Apply the arguments of ``job.checkpoint`` where the run's settings give no value."""
         given = self.config
-        default = CheckpointConfig()
         directory = choose_directory(given, directory, is_open=self._found is not None, warns=self._is_first)
-        own = {name: each for name, each in wanted.items() if each and getattr(given, name) == getattr(default, name)}
+        own = {name: each for name, each in wanted.items() if each and not self._is_set(name)}
         self.config = given.replace(dir="" if self.loop.config.capacity.purpose.stops_script else directory, **own)
         self.objects = self.loop.worker.registered = objects
         if not self.config.dir:
             logger.info("nothing is saved: neither job.checkpoint nor --checkpoint-dir names a directory")
+
+    def _is_set(self, name: str) -> bool:
+        value = getattr(self.config, name)
+        return bool(value) and (f"checkpoint.{name}" in self.named or value != getattr(CheckpointConfig(), name))
 
     def resume(self) -> bool:
         """Resume from the latest checkpoint, or else start from another job's, once. Collective over the workers.

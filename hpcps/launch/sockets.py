@@ -37,7 +37,7 @@ def silent_peers(process: Path = Path("/proc/self")) -> list[str]:
 
 def call_after(seconds: float, function: Callable[[], None]) -> threading.Timer:
     """Call a function after a delay, from a daemon thread."""
-    timer = threading.Timer(seconds, function)
+    timer = threading.Timer(min(seconds, threading.TIMEOUT_MAX), function)
     timer.daemon = True
     timer.start()
     return timer

@@ -80,8 +80,11 @@ class HangDetector:
         self._last: dict[int, tuple[Position, float]] = {}
         self._since_s: dict[int, float] = {}
 
-    def poll(self, positions: Mapping[int, Position], now_s: float) -> HangStatus:
-        """Evaluate the positions of the ranks that have responded since the last poll."""
+    def poll(self, positions: Mapping[int, Position], now_s: float, *, sees_all: bool = False) -> HangStatus:
+        """Evaluate the positions of the ranks that have responded since the last poll.
+
+        With ``sees_all`` every rank is connected, so one that has never responded is stalled.
+        """
         self._clock_s += min(now_s - self._polled_s, _MAX_POLL_GAP_S)
         self._polled_s, now_s = now_s, self._clock_s
         for rank, position in positions.items():
@@ -96,7 +99,7 @@ class HangDetector:
             return HangStatus()
         all_wait = len(positions) == self._num_ranks and all(each.waits_for for each in positions.values())
         limit_s = self._deadline_s * (_DEADLOCK if all_wait else 1.0)
-        hangs = len(stalled_s) == self._num_ranks and min(stalled_s.values()) >= limit_s
+        hangs = (sees_all or len(stalled_s) == self._num_ranks) and min(stalled_s.values()) >= limit_s
         if stalled_s[waiting] < self._report_after_s and not hangs:
             return HangStatus()
         self._report_after_s = 2 * stalled_s[waiting]

@@ -30,12 +30,12 @@ from hpcps.runtime.failures import abort_with_error, disconnect, end_job
 from hpcps.runtime.job import Job
 from hpcps.runtime.process import ProcessState
 from hpcps.runtime.supervisor import Supervisor, SupervisorThread, loss_message
-from hpcps.runtime.supervisor_link import Member
+from hpcps.runtime.supervisor_link import Member, SupervisorLink
 from hpcps.runtime.supervisor_protocol import JobStart, Status
 from hpcps.server.loop import ServerLoop
 from hpcps.telemetry.event_log import EventLog
 from hpcps.transport.loopback import single_process_pair
-from hpcps.transport.world import World, gather_texts
+from hpcps.transport.world import World, gather_texts, gather_values
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.training_loop import TrainingLoop
 
@@ -54,6 +54,7 @@ class RankContext:
     config: RunConfig
     world: World
     roles: Roles
+    job: JobStart
     channel: Channel
     events: EventLog
     progress: ProgressMeter
@@ -198,6 +199,7 @@ def _register(process: ProcessState, job: Job) -> Job:
 
     process.job = job
     process.has_joined = True
+    job.checkpoints.named = process.named_settings
     if job.loop.config.ddp:  # the script chooses its device later, and a measurement would initialize CUDA
         job.loop.client.measures_memory = job.device != "cpu"
     else:
@@ -217,14 +219,32 @@ def _with_time_limit(config: RunConfig) -> RunConfig:
     return config.replace(checkpoint=config.checkpoint.replace(time_limit=f"{left_s:.0f}s"))
 
 
-def find_supervisor(process: ProcessState, world: World, config: RunConfig, *, first: int) -> None:
-    """Unless all ranks are connected to a supervisor, connect them to a new one in the rank ``first``.
+def find_supervisor(link: SupervisorLink, world: World, config: RunConfig, roles: Roles) -> JobStart:
+    """Tell the supervisor of the job and its servers, and return that message. Collective: all ranks.
 
-    Collective: all ranks.
+    The workers do not wait until a server has started, so it is watched from here on.
     """
-    link = process.link
-    if all(gather_texts(world.control, "connected" * link.is_connected)):
-        return
+    first = roles.servers[0]
+    if not all(gather_values(world.control, link.is_connected, bool)):
+        _start_supervisor(link, world, config, first=first)
+    layout = layout_of(world, roles)
+    job = JobStart(
+        workers=layout.workers,
+        servers=layout.servers,
+        deadline_s=config.comm.deadline_s,
+        heartbeat_timeout_s=config.comm.heartbeat_timeout_s,
+        saves=config.checkpoint.is_on,
+        has_replicas=config.checkpoint.replicas > 0,
+    )
+    if roles.is_server(world.rank) and link.is_connected:
+        if world.rank == first:
+            link.send(job)
+        link.announce_server(world.rank)
+    return job
+
+
+def _start_supervisor(link: SupervisorLink, world: World, config: RunConfig, *, first: int) -> None:
+    """Connect all ranks to a new supervisor in the rank ``first``. Collective: all ranks."""
     address = ""
     if world.rank == first:
         say = partial(logger.error, "%s")
@@ -245,30 +265,18 @@ def _join_supervisor(
     is_saving: Callable[[], bool] = lambda: False,
 ) -> None:
     """Tell the supervisor that this rank is in the job. Without one, each wait of the channel keeps its deadline."""
-    config = context.config
+    job = context.job
     link = context.process.link
     if not link.is_connected:
         return
     rank = context.world.rank
-    first = context.roles.servers[0]
-    layout = layout_of(context.world, context.roles)
-    job = JobStart(
-        workers=layout.workers,
-        servers=layout.servers,
-        deadline_s=config.comm.deadline_s,
-        heartbeat_timeout_s=config.comm.heartbeat_timeout_s,
-        saves=config.checkpoint.is_on,
-        has_replicas=config.checkpoint.replicas > 0,
-    )
-    elsewhere = (each for host, each in context.world.host_leaders.items() if host != layout.servers[0])
+    elsewhere = (each for host, each in context.world.host_leaders.items() if host != job.servers[0])
     reporter = next(elsewhere, context.roles.workers[0])
 
     def on_supervisor_lost() -> None:
         if rank == reporter:
             logger.error("%s", loss_message(link.supervisor_name, checkpoint_dir(), job))
 
-    if rank == first:
-        link.send(job)
     link.end_job = partial(end_job, context.process)
     link.join(
         Member(

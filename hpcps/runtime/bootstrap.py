@@ -23,7 +23,7 @@ from hpcps.core.config import DEFAULT_DIR, LAUNCH_VARIABLE, RunConfig
 from hpcps.core.emulation import Emulation
 from hpcps.core.events import NetworkEvent, RunEvent
 from hpcps.core.layout import Roles
-from hpcps.core.settings import COMMAND_LINE, SLURM, Resolved, changed, nested_layer, resolve
+from hpcps.core.settings import COMMAND_LINE, DEFAULT_SOURCE, SLURM, Resolved, changed, nested_layer, resolve
 from hpcps.core.units import counted
 from hpcps.errors import LaunchError
 from hpcps.launch.descriptors import descriptors_needed, limit_problem, raise_limit
@@ -40,7 +40,7 @@ from hpcps.launch.environment import (
 from hpcps.launch.layout import FIRST_LAYOUT_VARIABLE, PER_GPU_VARIABLE, Layout
 from hpcps.launch.probes import port_rates
 from hpcps.launch.slurm import check_step, component_of, components, is_requeued, settings_of
-from hpcps.launch.sockets import warn_of_silent_peers
+from hpcps.launch.sockets import on_timeout, warn_of_silent_peers
 from hpcps.launch.threads import binding_warning, choose_threads
 from hpcps.policy.placement import RolesDecision, choose_roles
 from hpcps.runtime.assembly import (
@@ -51,7 +51,7 @@ from hpcps.runtime.assembly import (
     layout_of,
     run_server,
 )
-from hpcps.runtime.failures import install_hooks
+from hpcps.runtime.failures import end_stalled_start, install_hooks
 from hpcps.runtime.job import Job
 from hpcps.runtime.process import Aborter, ProcessState
 from hpcps.runtime.start_settings import SCRIPT, follow_hosts, locate_endpoints, with_absolute_paths
@@ -96,6 +96,7 @@ def start(process: ProcessState, settings: Mapping[str, object], *, version: str
     from_slurm = nested_layer(SLURM, settings_of(os.environ))
     resolved = resolve([from_slurm, *process.default_layers, nested_layer(SCRIPT, settings), *process.overrides()])
     config = with_absolute_paths(resolved, process.start_dir)
+    process.named_settings = frozenset(name for name, source in resolved.sources.items() if source != DEFAULT_SOURCE)
     hint = launcher_hint(os.environ)
     if resolved.sources["server_num"] == SLURM:
         check_step(os.environ)
@@ -113,7 +114,8 @@ def start(process: ProcessState, settings: Mapping[str, object], *, version: str
     if world.size == 1:
         process.aborter = None
         return _start_single_process(process, config)
-    context = _connect(process, world, config)
+    with on_timeout(config.comm.deadline_s, partial(end_stalled_start, world.rank, config.comm.deadline_s)):
+        context = _connect(process, world, config)
     _set_threads(world)
     if not context.roles.is_server(world.rank):
         return build_worker(context)
@@ -204,7 +206,7 @@ def _connect(process: ProcessState, world: World, config: RunConfig) -> RankCont
     archive_previous_run(directory, rank=rank, world_size=world.size)
     open_logs(directory, rank=rank, is_first=rank == first, level=config.log.level)
     displays = open_displays(config.log, is_alone=False, restarts=_is_restart()) if rank == first else []
-    find_supervisor(process, world, config, first=first)
+    job = find_supervisor(process.link, world, config, roles)
     show_workers(world.control, roles.workers)
     process.has_joined = True
     process.hosts = hosts
@@ -233,6 +235,7 @@ def _connect(process: ProcessState, world: World, config: RunConfig) -> RankCont
         config=config,
         world=world,
         roles=roles,
+        job=job,
         channel=channel,
         events=events,
         progress=progress,

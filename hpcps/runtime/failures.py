@@ -36,6 +36,7 @@ __all__ = [
     "abort_with_error",
     "disconnect",
     "end_job",
+    "end_stalled_start",
     "install_hooks",
     "intercept_os_exit",
     "leave_script",
@@ -153,10 +154,17 @@ def end_job(process: ProcessState, code: int) -> None:
     (_exit_now if process.channel is None else process.channel.abort)(code)
 
 
+def end_stalled_start(rank: int, deadline_s: float) -> None:
+    """End the job from another thread, while this rank waits in MPI for one that has frozen."""
+    text = f"the ranks have not connected within {deadline_s:.0f} s; check the hosts, or raise comm.deadline_s"
+    os.write(2, f"hpcps: rank {rank}: cannot start: {text}\n".encode())
+    _exit_now(FAILED)
+
+
 def disconnect(process: ProcessState, channel: Channel) -> None:
     """Close the channel at the normal end of a job."""
     process.link.close_job(channel)
-    process.servers_exited |= process.link.has_given_up
+    process.servers_exited = process.servers_exited or process.link.has_given_up
     process.channel = None
     # Under hpcps run an error must still end the other ranks: they may be waiting for this one in the next job.
     process.aborter = Aborter(channel.rank, _abort_outside_job) if process.is_run_command else None

@@ -36,6 +36,7 @@ class ProcessState:
     Args:
         cli_layers: the settings file and flags of ``hpcps run``; None if the script was started without it.
         default_layers: the ``--default`` flags of ``hpcps run``, which the script's settings override.
+        named_settings: those that a flag, a file or the script has set for the most recent job.
         start_dir: the working directory in which ``hpcps run`` started; empty if the script was started without it.
         aborter: how an uncaught error ends the job; None if there are no other ranks to end.
         job: the most recent job of this worker.
@@ -52,6 +53,7 @@ class ProcessState:
 
     cli_layers: tuple[Layer, ...] | None = None
     default_layers: tuple[Layer, ...] = ()
+    named_settings: frozenset[str] = frozenset()
     start_dir: str = ""
     aborter: Aborter | None = None
     job: Job | None = None

@@ -197,7 +197,7 @@ class Supervisor:
         peer.status = status
         peer.heard_s = self._now_s
         self.code = self.code or status.code
-        self.has_trained |= status.num_steps > 0
+        self.has_trained = self.has_trained or status.num_steps > 0
         self.checkpoint_dir = os.fsdecode(status.checkpoint_dir) or self.checkpoint_dir
         if status.refusal:
             self._say(status.refusal)
@@ -265,7 +265,7 @@ class Supervisor:
             ended = (rank for rank in positions if rank in ranks and ranks[rank].stage is Stage.ENDED)
             positions |= {rank: replace(positions[rank], waits_for="") for rank in ended}
         positions = {rank: each for rank, each in sorted(positions.items()) if rank in ranks}
-        found = self._hangs.poll(positions, self._now_s)
+        found = self._hangs.poll(positions, self._now_s, sees_all=len(self._peers) >= self.num_ranks)
         if not found.waits_s:
             return
         places = {rank: each.place for rank, each in positions.items() if each.place and not each.waits_for}

@@ -144,11 +144,15 @@ class SupervisorLink:
             if self._connection is not None:
                 self._connection.send(message)
 
+    def announce_server(self, rank: int) -> None:
+        """Report that this rank runs no script, before it can `join`."""
+        self._report(stage=Stage.SERVING, rank=rank, role="server")
+
     def join(self, member: Member) -> None:
         """Report that this rank is in a job, which ends if the rank is lost."""
         is_server = member.role == "server"
         if not member.job.saves:  # else signals request a checkpoint. Slurm signals all ranks, the servers too.
-            numbers = [signal.SIGTERM, signal.SIGHUP, *([signal.SIGINT] if is_server else [])]
+            numbers = [signal.SIGTERM, signal.SIGHUP, signal.SIGINT] if is_server else [signal.SIGTERM, signal.SIGHUP]
             self._guard = SignalGuard(numbers, self._report_signal)
             is_main = threading.current_thread() is threading.main_thread()
             if is_server and is_main and signal.getsignal(signal.SIGUSR1) == signal.SIG_DFL:
@@ -231,18 +235,25 @@ class SupervisorLink:
         before = None
         before_s = time.monotonic()
         is_polled = True
+        silent_s = 0.0  # counted in waits, so that a suspension of the job adds nothing
         while True:
-            if poll.poll(1000 * max(0.0, before_s + _REPORT_S - time.monotonic()) if is_polled else None):
+            wait_s = max(0.0, before_s + _REPORT_S - time.monotonic()) if is_polled else _REPORT_S
+            if poll.poll(1000 * wait_s):
+                silent_s = 0.0
                 for message in connection.receive():
-                    is_polled |= isinstance(message, Poll)
+                    is_polled = is_polled or isinstance(message, Poll)
                     self._take(message)
-                continue
-            position = self._position()
-            now_s = time.monotonic()
-            self._report(position.after(before, now_s - before_s))
-            before = position
-            before_s = now_s
-            is_polled = False
+            elif is_polled:
+                position = self._position()
+                now_s = time.monotonic()
+                self._report(position.after(before, now_s - before_s))
+                before = position
+                before_s = now_s
+                is_polled = False
+            elif (member := self._member) is not None and not self.is_launched:
+                silent_s += wait_s
+                if silent_s >= member.job.deadline_s and member.waits_for():
+                    return  # the first server has frozen, and its supervisor with it
 
     def _position(self) -> Position:
         if (member := self._member) is None:
@@ -253,7 +264,7 @@ class SupervisorLink:
         member = self._member
         has_script = member is not None and member.role == "worker" and self._status.stage is not Stage.ENDED
         if isinstance(message, Abort):
-            self._end_soon(message.code, message.delay_s + LAUNCHER_S * (message.rank != self._status.rank))
+            self._end_soon(message.code, message.delay_s + (0.0 if message.rank == self._status.rank else LAUNCHER_S))
         elif isinstance(message, GiveUp) and member is not None:
             self.has_given_up = True
             member.channel.interrupt(ChannelError("the job does not close", rank=member.channel.rank))
@@ -271,7 +282,8 @@ class SupervisorLink:
         """End the job after a delay. The signals that the launcher sends until then are only the consequence."""
         self._release_signals()
         interrupts.discard()
-        call_after(delay_s + LAUNCHER_S * (self._status.stage is Stage.ABORTING), partial(self.end_job, code))
+        own_abort_s = LAUNCHER_S if self._status.stage is Stage.ABORTING else 0.0
+        call_after(delay_s + own_abort_s, partial(self.end_job, code))
         self._is_aborted.set()
 
     def _end_without_supervisor(self) -> None:

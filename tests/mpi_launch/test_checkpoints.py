@@ -134,6 +134,30 @@ def test_a_job_that_saved_itself_does_not_wait_for_its_dataloader_workers(run_mp
     assert job.wait_until_gone(10) == []
 
 
+OWN_SCHEDULE = """
+import torch
+import hpcps
+import hpcps.torch as ht
+
+with hpcps.init() as job:
+    model = torch.nn.Linear(1, 1)
+    optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, job)
+    job.checkpoint("saved", every=1, keep=7, keep_best="min:loss")
+    config = job.checkpoints.config
+    print("in force:", config.every, config.keep, config.keep_best)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("flags", "expected"),
+    [([], "1 7"), (["--checkpoint-every=10min", "--set=checkpoint.keep=3", "--set=checkpoint.keep_best="], "10min 3")],
+)
+def test_a_flag_that_equals_its_default_overrides_the_script(run_mpi: RunMpi, flags: list[str], expected: str) -> None:
+    job = run_mpi.launch(2, *flags, run_mpi.script(OWN_SCHEDULE))
+    assert job.rc == 0 and f"in force: {expected} min:loss" in job.output, job.output
+
+
 SWEEP = """
 import os
 import torch

@@ -17,7 +17,7 @@ from pathlib import Path
 from mpi4py import MPI
 from hpcps.runtime.process import PROCESS
 
-PROCESS.job.barrier()  # the server answers it; one that is still starting counts as a running script
+PROCESS.job.barrier()  # the server answers it, so it has started
 MPI.COMM_WORLD.Barrier()  # both workers have that answer
 for pid in filter(str.isdigit, os.listdir("/proc")):
     try:
@@ -27,6 +27,22 @@ for pid in filter(str.isdigit, os.listdir("/proc")):
     is_of_job = f"HPCPS_TEST_MARK={os.environ['HPCPS_TEST_MARK']}".encode() in variables
     if is_of_job and variables & {b"OMPI_COMM_WORLD_RANK=0", b"PMI_RANK=0"}:
         os.kill(int(pid), signal.SIGSTOP)
+"""
+FROZEN_AT_START = """
+import os, signal, sys, hpcps
+from hpcps.runtime import assembly, bootstrap
+
+def freeze(*args, **kwargs):
+    os.kill(os.getpid(), signal.SIGSTOP)
+
+if sys.argv[1] != "connects":
+    assembly.ServerLoop = freeze
+elif "0" in (os.environ.get("OMPI_COMM_WORLD_RANK"), os.environ.get("PMI_RANK")):
+    bootstrap.open_logs = freeze
+with hpcps.init() as job:
+    if sys.argv[1] == "is needed":
+        job.barrier()
+print("saved")
 """
 STUCK_SERVER = """
 import threading, hpcps
@@ -93,6 +109,28 @@ def test_a_native_script_runs_to_its_end_if_the_job_does_not_close(run_mpi: RunM
     job = launch(run_mpi, STUCK_SERVER)
     assert job.rc == 0 and job.output.count("saved\n") == 2 and "is still serving" in job.output, job.output
     assert job.wait_until_gone(10) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("command", "server", "said"),
+    [
+        ("launch", "is unused", "is still serving"),
+        ("launch", "is needed", "server rank 0 on"),
+        ("launch", "connects", "the ranks have not connected within"),
+        ("mpirun", "is needed", "was lost"),
+    ],
+)
+def test_a_job_ends_if_its_server_freezes_while_it_starts(
+    run_mpi: RunMpi, command: str, server: str, said: str
+) -> None:
+    words = ["--set=comm.deadline_s=15", run_mpi.script(FROZEN_AT_START), server]
+    if command == "mpirun":
+        job = run_mpi.mpirun(2, "-m", "hpcps", "run", *words, timeout_s=90)
+    else:
+        words = [sys.executable, "-m", "hpcps", "launch", "-n", "2", *words]
+        job = run_mpi.finish(*run_mpi.start(words, {"HPCPS_EXIT_TIMEOUT_S": str(LIMIT_S)}), timeout_s=90)
+    assert (job.rc == 0) == ("saved" in job.output) == (server == "is unused") and said in job.output, job.output
 
 
 @pytest.mark.slow

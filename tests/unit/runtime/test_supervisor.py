@@ -73,6 +73,15 @@ def test_nobody_waits_for_a_silent_host(num_joined):
     assert job.supervisor.is_overdue and job.supervisor.silent_hosts == {"c"}
 
 
+@pytest.mark.parametrize(("num_connected", "hangs"), [(3, True), (2, False)])
+def test_a_rank_that_freezes_before_it_joins_is_a_hang_unless_it_cannot_be_watched(num_connected, hangs):
+    job = Job(num_joined=2, num_connected=num_connected)
+    job.wait(119, "work", "a barrier")
+    assert job.supervisor.abort is None
+    job.wait(10, "work", "a barrier")
+    assert (job.supervisor.abort is not None) == hangs
+
+
 def test_ranks_that_exit_after_the_job_or_after_an_abort_are_not_lost():
     closed = Job()
     aborted = Job()
