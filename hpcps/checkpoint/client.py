@@ -314,7 +314,8 @@ class CheckpointClient(LoopHooks):
                 " and --start-from"
             )
         elif is_changed and not is_replaying:
-            self._is_edited |= is_edited and 0 < mark.num_steps == self._mark.num_steps
+            if is_edited and 0 < mark.num_steps == self._mark.num_steps:
+                self._is_edited = True
             loop.finish(merges_buffers=False)
             problem = (failure := self._save_final()) and f"{failure}; once that is fixed, the same command resumes"
         interrupts.name = ""  # the job ends anyway
@@ -390,7 +391,7 @@ class CheckpointClient(LoopHooks):
             self.replay.before_order()
         number = self.replay.first_epoch(loader)
         is_unled = bool(number) and is_first and trains and not self.loop.uses_epochs
-        self._would_repeat |= is_unled
+        self._would_repeat = self._would_repeat or is_unled
         if is_unled and self._is_first:
             logger.warning(
                 "resuming in epoch %d, but the script counts epochs by itself: write for epoch in job.epochs(n), which"

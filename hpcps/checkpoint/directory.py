@@ -277,7 +277,7 @@ def resume_hint(folder: str, *, copied: bool = False) -> str:
     with contextlib.suppress(OSError):  # the directory may be lost as well
         for path in CheckpointDirectory(Path(folder)).newest_first():
             if not find_faults(path, reads=False):
-                return f"{resumes} {path}{', or from a newer in-memory checkpoint on its hosts' * copied}"
+                return f"{resumes} {path}" + (", or from a newer in-memory checkpoint on its hosts" if copied else "")
     if copied:
         return f"there is no checkpoint in {folder} yet; {resumes} the in-memory checkpoint on its hosts"
     return f"there is no checkpoint in {folder} yet, so its training progress is lost"

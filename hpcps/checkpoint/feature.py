@@ -30,7 +30,7 @@ from hpcps.checkpoint.replicas import ReplicaStore, find_holders, write_problem
 from hpcps.checkpoint.resume import JobDescription, Resumer
 from hpcps.checkpoint.save import Saver
 from hpcps.checkpoint.signals import interrupts
-from hpcps.checkpoint.warm_start import answer_start
+from hpcps.checkpoint.start_source import answer_start
 from hpcps.comm.channel import Array, Message
 from hpcps.errors import StorageError
 from hpcps.files.hdf5_file import FileInfo, hdf5_version, write_file

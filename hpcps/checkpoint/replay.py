@@ -129,7 +129,7 @@ class Replay:
         loop = self._loop
         target = self._target
         self._num_loops += 1
-        loop.uses_epochs |= count > 0
+        loop.uses_epochs = loop.uses_epochs or count > 0
         loop.num_epochs = self._stops.get(self._num_loops, loop.num_epochs + count)
         if target and target["place"] == "end" and target["in_epoch"] and loop.metrics.epoch < loop.num_epochs:
             target["in_epoch"] = False

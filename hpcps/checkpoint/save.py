@@ -278,8 +278,8 @@ class Saver(CheckpointHook):
         logger.info("checkpoint: %s", path)
         self._newest = save.number, path
         self._best = save.best or self._best
-        self._schedule.is_outdated &= save.is_final
-        self._stopping &= not save.exits
+        self._schedule.is_outdated = self._schedule.is_outdated and save.is_final
+        self._stopping = self._stopping and not save.exits
         if self._job.config.checkpoint.replicas:
             self._service.send_to_servers(_DROP_REPLICAS)
         return str(path)

@@ -220,8 +220,9 @@ class ScriptState(StepHooks):
         steps.find_parameters()
         self._tables.invalidate()
         self._tables.loaded.clear()
-        for table in (table for table, is_seeded in enumerate(saved.get("seeded", ())) if not is_seeded):
-            self._tables.note_loaded(table, is_seeded=False)
+        for table, is_seeded in enumerate(saved.get("seeded", ())):
+            if not is_seeded:
+                self._tables.note_loaded(table, is_seeded=False)
         restore_update(steps, saved.get("on_workers", {}))
         with self._tables.excluded():
             self._restore_script(saved)
@@ -251,8 +252,10 @@ class ScriptState(StepHooks):
             found |= {("group", index, key): value for key, value in group.items() if key not in NOT_RESTORED}
         with self._tables.excluded():
             for name, state in plain_states(objects).items():
-                is_dict = isinstance(objects[name], dict) and len(state) <= MAX_SMALL_ITEMS
-                found |= {("kept", name, key): state[key] for key in state} if is_dict else {("kept", name): state}
+                if isinstance(objects[name], dict) and len(state) <= MAX_SMALL_ITEMS:
+                    found |= {("kept", name, key): state[key] for key in state}
+                else:
+                    found["kept", name] = state
         values: Values = {}
         for place, value in found.items():
             kind, *_ = place

@@ -24,7 +24,7 @@ def descriptors_needed(*, world_size: int, num_local: int, is_first_server: bool
         is_first_server: the rank may run the supervisor, with a connection to every rank.
         uses_sockets: MPI runs over TCP, and may connect this rank to any on another host.
     """
-    sockets = is_first_server * world_size + uses_sockets * (world_size - num_local)
+    sockets = (world_size if is_first_server else 0) + (world_size - num_local if uses_sockets else 0)
     return BASE + PER_LOCAL_RANK * num_local + sockets
 
 

@@ -62,12 +62,13 @@ def components(environ: Mapping[str, str]) -> tuple[Component, ...]:
     if not environ.get("SLURM_JOB_ID"):
         return ()
     size = _number(environ, "SLURM_HET_SIZE")
+    suffixes = [f"_HET_GROUP_{index}" for index in range(size)] if size > 1 else [""]
     return tuple(
         Component(
             num_tasks=_number(environ, f"SLURM_NTASKS{suffix}") or _number(environ, f"SLURM_JOB_NUM_NODES{suffix}"),
             cpus_per_task=_number(environ, f"SLURM_CPUS_PER_TASK{suffix}"),
         )
-        for suffix in ([f"_HET_GROUP_{index}" for index in range(size)] if size > 1 else [""])
+        for suffix in suffixes
     )
 
 

@@ -75,7 +75,7 @@ MAY_IMPORT = {
 LIBRARIES = {
     "mpi4py": "transport",
     "torch": "checkpoint.keyed_rows checkpoint.export_file"
-    " checkpoint.warm_start checkpoint.increments checkpoint.hyperparameters"
+    " checkpoint.warm_start checkpoint.start_source checkpoint.increments checkpoint.hyperparameters"
     " torch ddp integrations demo embedding.modules embedding.specs"
     " embedding.lookups"
     " embedding.tables embedding.weight embedding.contents embedding.state"

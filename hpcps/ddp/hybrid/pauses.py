@@ -102,7 +102,8 @@ class Pauses(pauses.Pauses):
         if self._is_merged or self.trained.isdisjoint(parts):
             return
         if not self._is_watching:
-            self._has_unmerged_read |= method == "state_dict" and self.is_split
+            if method == "state_dict" and self.is_split:
+                self._has_unmerged_read = True
         elif method == "named_parameters":
             self._num_listings += 1
             if self._num_listings > max(self._recent_listings):
