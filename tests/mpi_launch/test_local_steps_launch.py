@@ -123,5 +123,5 @@ for x in DataLoader(data, 8, sampler=DistributedSampler(data)):
 def test_master_weights_that_undo_the_merges_end_the_job(run_mpi):
     flags = ["--ddp", "--sync-mode=hybrid", "--sync-group-size=1", "--local-steps=8"]
     job = run_mpi.launch(3, *flags, run_mpi.script(MASTER_WEIGHTS), timeout_s=100)
-    assert job.rc != 0 and "have taken back a merge" in job.output and "undone 8 merges" in job.output, job.output
+    assert job.rc != 0 and "undone 8 merges" in job.output, job.output
     assert job.wait_until_gone(10) == []

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from functools import partial, wraps
-from itertools import islice
 
+import local_step_scripts as scripts
 import pytest
 import torch
 from ddp_ranks import flat, with_hpcps
 from position_optimizers import DualAveraging
 from ranks import run_ranks, seeded
 from torch import nn
-from torch.nn.functional import mse_loss
+from torch.nn.functional import cross_entropy, mse_loss
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -71,32 +71,22 @@ class Gradual(torch.optim.SGD):
             param.lerp_(initial - 0.1 * total.add_(param.grad), 0.1)
 
 
-class GradualInAttribute(torch.optim.SGD):
+class Lookahead(torch.optim.Adam):
+    """Every fifth step returns halfway to the slow weights, which are in a list unless ``is_in_state``."""
+
+    def __init__(self, params, *, is_in_state):
+        super().__init__(params, lr=0.02)
+        self.is_in_state = is_in_state
+        self.slow = [param.detach().clone() for param in self.param_groups[0]["params"]]
+
     @torch.no_grad()
     def step(self, closure=None):
-        (param,) = self.param_groups[0]["params"]
-        target = vars(self).setdefault("target", param.clone())
-        param.lerp_(target.sub_(param.grad, alpha=0.1), 0.1)
-
-
-def gradual_in_closure(params):
-    (param,) = params
-    target = param.detach().clone()
-
-    class Closed(torch.optim.SGD):
-        @torch.no_grad()
-        def step(self, closure=None):
-            param.lerp_(target.sub_(param.grad, alpha=0.1), 0.1)
-
-    return Closed([param])
-
-
-def gradual_in_hook(params):
-    (param,) = params
-    target = param.detach().clone()
-    optimizer = torch.optim.SGD([param], lr=0)
-    optimizer.register_step_post_hook(lambda *_: param.data.lerp_(target.sub_(param.grad, alpha=0.1), 0.1))
-    return optimizer
+        super().step()
+        for param, slow in zip(self.param_groups[0]["params"], self.slow, strict=True):
+            if self.is_in_state:
+                slow = self.state[param].setdefault("slow", slow)
+            if self.state[param]["step"] % 5 == 0:
+                param.copy_(slow.lerp_(param, 0.5))
 
 
 class Anchored(torch.optim.SGD):
@@ -191,16 +181,6 @@ def test_a_copy_in_the_training_loop_ends_the_job(run, period):
         run(partial(torch.optim.SGD, lr=0.1), period, train_with_master)
 
 
-@both
-@pytest.mark.parametrize(("kind", "loop"), [(InAttribute, train), (torch.optim.SGD, train_with_master)])
-def test_a_run_of_few_merges_warns_of_a_copy(caplog, run, kind, loop):
-    def short(model, optimizer, loader, *backward):
-        return loop(model, optimizer, islice(loader, 20), *backward)
-
-    run(kind, 8, short)
-    assert caplog.text.count("have taken back a merge") == 2
-
-
 @pytest.mark.parametrize("kind", [torch.optim.SGD, torch.optim.AdamW, torch.optim.Adafactor])
 def test_an_optimizer_of_torch_with_a_scheduler_needs_no_check(kind):
     optimizer = kind(make_model().parameters())
@@ -243,19 +223,22 @@ def test_an_initial_point_of_zeros_gives_the_result_of_the_same_rule_in_torch(ru
     torch.testing.assert_close(run(kind, 8), expected, rtol=0, atol=1e-9)
 
 
-@both
 @pytest.mark.parametrize("period", [2, 8])
-@pytest.mark.parametrize("kind", [GradualInAttribute, gradual_in_closure, gradual_in_hook])
-def test_each_worker_warns_of_a_copy_that_undoes_merges_gradually(caplog, run, period, kind):
-    run(kind, period)
-    assert caplog.text.count("have taken back a merge") == 2
+def test_a_gradual_pull_toward_a_copy_outside_the_state_reaches_as_good_a_loss(period):
+    x = scripts.make_data(160 * scripts.BATCH).tensors[0]
+    y = x[:, :3].argmax(1)
 
+    def loss(is_in_state):
+        data = TensorDataset(x[:-400], y[:-400])
+        worker = partial(scripts.train, data=data, make_optimizer=partial(Lookahead, is_in_state=is_in_state))
+        config = resolve([nested_layer("test", SETTINGS | {"local_steps": period})]).config
+        model = scripts.make_model()
+        nn.utils.vector_to_parameters(run_ranks(worker, num_workers=2, config=config).results[0], model.parameters())
+        return cross_entropy(model(x[-400:]), y[-400:]).item()
 
-@pytest.mark.parametrize("period", [2, 8])
-@pytest.mark.parametrize("kind", [Gradual, partial(Anchored, lr=0.01, momentum=0.9)])
-def test_an_ordinary_momentum_gets_no_warning(caplog, period, kind):
-    native(kind, period)
-    assert "have taken back a merge" not in caplog.text
+    merged = loss(True)
+    assert merged < 0.5 * cross_entropy(scripts.make_model()(x[-400:]), y[-400:])
+    assert merged != loss(False) < 1.05 * merged
 
 
 @pytest.mark.parametrize(("period", "momentum"), [(2, 0.99), (8, 0.9)])

@@ -10,7 +10,6 @@ from __future__ import annotations
 import logging
 import math
 import weakref
-from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -36,11 +35,6 @@ _SAMPLED_VALUES = 16
 _WATCHED_VALUES = 1024
 _MAX_UNDONE = 8
 """Merges of a shard in a row. With few parameters, a step may undo one by chance."""
-_MOMENTUM_STEPS = 24
-"""After this many steps, a momentum of 0.9 no longer makes two merges alike."""
-_MIN_REPEAT_COSINE = 0.5
-_MAX_REPEATED = 6
-"""Similar merges of a shard in a row."""
 TORCH_STATE = frozenset(
     {"acc_delta", "ax", "exp_avg", "exp_avg_sq", "exp_inf", "grad_avg", "max_exp_avg_sq", "momentum_buffer", "prev"}
     | {"col_var", "eta", "mu", "mu_product", "row_var", "square_avg", "step", "step_size", "sum", "variance"}
@@ -130,11 +124,7 @@ class ShardParameters:
         self._merges: dict[Piece, tuple[torch.Tensor, torch.Tensor]] = {}
         """Some values before and after each merge that no step has followed."""
         self._num_undone: dict[Piece, int] = {}
-        self._num_repeated: dict[Piece, int] = {}
-        self._has_warned = False
         self._is_written_by_script = False
-        self._corrections: dict[Piece, deque[torch.Tensor]] = defaultdict(deque)
-        """What the merges of the last ``_MOMENTUM_STEPS`` steps have added to those values."""
 
     def read(self, shard: Shard) -> Array:
         """Return a copy of a shard's values on the host."""
@@ -176,21 +166,16 @@ class ShardParameters:
             self._merges[piece] = before, self._watched(piece)
 
     def check_merges(self, period: int) -> None:
-        """Raise `ConfigError` if the step after each merge returns to the values before it. Warn at the first one."""
+        """Raise `ConfigError` if the step after each merge returns to the values before it.
+
+        A gradual pull toward a copy only weakens the merges: the groups stay coupled, and the loss keeps falling.
+        """
         max_frac = min(0.5, 0.15 * period)  # a group's own momentum takes back up to 1 / period of a merge in one step
         for piece, (before, merged) in list(self._merges.items()):
             if torch.equal(stepped := self._watched(piece), merged):
                 continue
             del self._merges[piece]
             is_undone = stepped.dist(before) < max_frac * merged.dist(before)
-            num_repeated = self._count_repetition(piece, merged - before, period)
-            if (is_undone or num_repeated >= _MAX_REPEATED) and not self._has_warned:
-                self._has_warned = True
-                logger.warning(
-                    "local steps have taken back a merge. A high momentum or a small shard can cause that without harm."
-                    " But if the optimizer or the script pulls the parameters toward a copy of them, the result will be"
-                    " wrong: keep that copy in optimizer.state[param], or use --sync-mode sync"
-                )
             self._num_undone[piece] = self._num_undone.get(piece, 0) + 1 if is_undone else 0
             if self._num_undone[piece] >= _MAX_UNDONE:
                 raise ConfigError(
@@ -222,17 +207,6 @@ class ShardParameters:
         pairs = list(zip(self._sample, self._sampled(), strict=True))
         num_changed = sum(int((old.cpu() != new.cpu()).sum()) for old, new in pairs)
         return num_changed / max(1, sum(old.numel() for old, _ in pairs))
-
-    def _count_repetition(self, piece: Piece, correction: torch.Tensor, period: int) -> int:
-        """Return the number of similar merges in a row. They are no error: momentum and unequal data cause them too."""
-        corrections = self._corrections[piece]
-        corrections.append(correction)
-        if (len(corrections) - 1) * period < _MOMENTUM_STEPS:
-            return 0
-        earlier = corrections.popleft()
-        is_alike = bool(earlier @ correction > _MIN_REPEAT_COSINE * earlier.norm() * correction.norm())
-        self._num_repeated[piece] = self._num_repeated.get(piece, 0) + 1 if is_alike else 0
-        return self._num_repeated[piece]
 
     def _range(self, piece: Piece) -> torch.Tensor:
         return read_piece(self._params[piece.tensor], piece)
