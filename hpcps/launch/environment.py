@@ -26,6 +26,7 @@ __all__ = [
     "has_fabric",
     "in_slurm_step",
     "installed_wheels_conflict",
+    "integer_in",
     "is_cray_mpich",
     "is_installed",
     "kill_launcher",
@@ -112,19 +113,19 @@ def launcher_hint(environ: Mapping[str, str]) -> LauncherHint | None:
     """
     step = _slurm_step(environ)
     for launcher, size_name, rank_name in _LAUNCHERS:
-        size = _count(environ, size_name)
+        size = integer_in(environ, size_name)
         if size is None or size < 1:
             continue
-        rank = _count(environ, rank_name)
+        rank = integer_in(environ, rank_name)
         if size_name == "PMI_SIZE" and step is not None and (step.size, step.rank) == (size, rank):
             launcher = step.launcher
         return LauncherHint(launcher=launcher, size=size, rank=rank, variable=size_name)
     # srun uses PMIx too; a non-Slurm namespace inside a step belongs to a launcher whose daemons srun started.
     is_foreign = "PMIX_NAMESPACE" in environ and not environ["PMIX_NAMESPACE"].startswith("slurm")
-    if step is not None and not (is_foreign and _count(environ, "PMIX_RANK") is not None):
+    if step is not None and not (is_foreign and integer_in(environ, "PMIX_RANK") is not None):
         return step
     for launcher, rank_name in _WITHOUT_SIZE:
-        rank = _count(environ, rank_name)
+        rank = integer_in(environ, rank_name)
         if rank is not None:
             return LauncherHint(launcher=launcher, size=0, rank=rank, variable=rank_name)
     return None
@@ -138,7 +139,7 @@ def launched_rank(environ: Mapping[str, str]) -> int | None:
 
 def in_slurm_step(environ: Mapping[str, str]) -> bool:
     """True in an srun step; False in a batch script and in Slurm's interactive shell."""
-    step_id = _count(environ, "SLURM_STEP_ID")
+    step_id = integer_in(environ, "SLURM_STEP_ID")
     return step_id is not None and step_id < _FIRST_RESERVED_STEP
 
 
@@ -146,9 +147,9 @@ def _slurm_step(environ: Mapping[str, str]) -> LauncherHint | None:
     if not in_slurm_step(environ):
         return None
     for variable in ("SLURM_STEP_NUM_TASKS", "SLURM_NTASKS"):
-        size = _count(environ, variable)
+        size = integer_in(environ, variable)
         if size is not None and size >= 1:
-            rank = _count(environ, "SLURM_PROCID")
+            rank = integer_in(environ, "SLURM_PROCID")
             return LauncherHint(launcher="srun", size=size, rank=rank, variable=variable)
     return None
 
@@ -164,7 +165,7 @@ def output_of(argv: Sequence[str], *, env: Mapping[str, str] | None = None, time
     return output.decode(errors="replace")
 
 
-def _count(environ: Mapping[str, str], name: str) -> int | None:
+def integer_in(environ: Mapping[str, str], name: str) -> int | None:
     """A variable as a non-negative integer; None if it is missing or has another form."""
     text = environ.get(name, "").strip()
     return int(text) if text.isascii() and text.isdigit() else None
@@ -179,7 +180,7 @@ def local_size(environ: Mapping[str, str], default: int) -> int:
     hint = launcher_hint(environ)
     if hint is not None and hint.launcher == "srun":
         names = (*names, "SLURM_STEP_TASKS_PER_NODE")  # a plain number if the step has a single node
-    return next(filter(None, (_count(environ, name) for name in names)), default)
+    return next(filter(None, (integer_in(environ, name) for name in names)), default)
 
 
 def check_world(hint: LauncherHint | None, *, mpi_size: int, library: str, worker_num: int = 0) -> None:
@@ -286,7 +287,7 @@ def notify_launcher(environ: Mapping[str, str], code: int) -> None:
     MPICH's launcher ignores the exit of such a rank, but listens on the socket in PMI_FD. Other launchers end the job
     on any non-zero exit code.
     """
-    socket_number = _count(environ, "PMI_FD")
+    socket_number = integer_in(environ, "PMI_FD")
     if socket_number is not None:
         with contextlib.suppress(OSError):
             os.write(socket_number, f"cmd=abort exitcode={code}\n".encode())

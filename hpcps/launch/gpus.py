@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from hpcps.errors import LaunchError
-from hpcps.launch.environment import output_of
+from hpcps.launch.environment import integer_in, output_of
 
 __all__ = ["ASK_HOST", "count_gpus", "count_remote_gpus"]
 
@@ -23,9 +23,8 @@ def count_gpus(
     environ: Mapping[str, str], dev_root: Path = Path("/dev"), run: Callable[[Sequence[str]], str] = output_of
 ) -> int:
     """The number of GPUs that Slurm has given the job on this host, else the number that torch sees."""
-    given = environ.get("SLURM_GPUS_ON_NODE", "")
-    if given.isdecimal():
-        return int(given)
+    if (given := integer_in(environ, "SLURM_GPUS_ON_NODE")) is not None:
+        return given
     if not any((dev_root / name).exists() for name in _DEVICE_FILES):
         return 0
     found = re.search(r"^GPUs: (\d+)$", run([sys.executable, "-c", _ASK_TORCH]), re.MULTILINE)

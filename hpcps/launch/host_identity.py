@@ -1,4 +1,4 @@
-"""Tells which names and addresses belong to this host.
+"""Tells which names and addresses belong to this host, and so which hosts a job's endpoints mean.
 
 ``python -m hpcps.launch.host_identity NAME...`` prints that for ``hpcps launch``, which runs it on other hosts.
 """
@@ -10,13 +10,14 @@ import json
 import re
 import socket
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import astuple, dataclass
 
-from hpcps.core.endpoints import as_address
+from hpcps.core.endpoints import as_address, host_of, match_name
+from hpcps.errors import LaunchError
 from hpcps.launch.sockets import host_addresses
 
-__all__ = ["HOSTNAMES_VARIABLE", "Identity", "addresses_of", "is_own", "name_of", "own_identity"]
+__all__ = ["HOSTNAMES_VARIABLE", "Identity", "addresses_of", "is_own", "locate_endpoints", "name_of", "own_identity"]
 
 HOSTNAMES_VARIABLE = "HPCPS_ENDPOINT_HOSTNAMES"
 """JSON from ``hpcps launch``: what the hosts of endpoints call themselves. Ranks could not tell an alias of ssh."""
@@ -85,6 +86,45 @@ def _is_own_address(text: str) -> bool:
             probe.connect(probe.getsockname())
         return True
     return False
+
+
+def locate_endpoints(
+    endpoints: Sequence[str],
+    environ: Mapping[str, str],
+    *,
+    hosts: Sequence[str],
+    rank: int,
+    gather: Callable[[str], list[str]],
+) -> tuple[str, ...]:
+    """Replace each endpoint by the hostname of its host. One that no host of the job claims stays as it is.
+
+    Args:
+        endpoints: names or addresses, with or without ports.
+        environ: the environment.
+        hosts: the hostname of each rank.
+        rank: this rank.
+        gather: returns the texts of all ranks, given this one's.
+
+    Raises:
+        LaunchError: several hosts claim an endpoint.
+
+    Collective: all ranks, same endpoints.
+    """
+    hostnames = set(hosts)
+    from_launch = json.loads(environ.get(HOSTNAMES_VARIABLE, "{}"))
+    found = {host: match_name(from_launch.get(host, host), hostnames) for host in map(host_of, endpoints)}
+    if unknown := [host for host, hostname in found.items() if hostname is None]:
+        asked = unknown if hosts.index(hosts[rank]) == rank else []  # one rank resolves the names for its host
+        own = [host for host in asked if host == environ.get("SLURMD_NODENAME") or is_own(host)]
+        for hostname, claims in zip(hosts, gather(" ".join(own)), strict=True):
+            for host in claims.split():
+                if found[host] is not None:
+                    raise LaunchError(
+                        f"cannot find the host of endpoint {host!r}: both {found[host]} and {hostname} have that name"
+                        " or address, need one host; write its hostname, or an address that only it has"
+                    )
+                found[host] = hostname
+    return tuple(found[host_of(endpoint)] or endpoint for endpoint in endpoints)
 
 
 if __name__ == "__main__":

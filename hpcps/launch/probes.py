@@ -17,7 +17,7 @@ from pathlib import Path
 from hpcps.core.patch_table import PATCHES, Patch, Use
 from hpcps.core.patching import loaded_owner
 from hpcps.core.paths import read_kernel_file
-from hpcps.launch.environment import cores_of
+from hpcps.launch.environment import cores_of, integer_in
 from hpcps.launch.health import Folder
 
 __all__ = [
@@ -44,9 +44,8 @@ def cpu_layout(environ: Mapping[str, str]) -> tuple[list[int], list[int], int]:
         everywhere = os.sched_getaffinity(0)
         os.sched_setaffinity(0, cpus)
     num_cores = len(cores_of(everywhere))
-    given = environ.get("SLURM_CPUS_ON_NODE", "")
-    if given.isdigit():  # Slurm counts hardware threads
-        num_cores = min(num_cores, -(-int(given) * num_cores // len(everywhere)))
+    if given := integer_in(environ, "SLURM_CPUS_ON_NODE"):  # Slurm counts hardware threads
+        num_cores = min(num_cores, -(-given * num_cores // len(everywhere)))
     return sorted(cpus), sorted(cores_of(cpus)), num_cores
 
 

@@ -13,7 +13,7 @@ from itertools import accumulate
 
 from hpcps.core.endpoints import expand_hosts
 from hpcps.errors import LaunchError
-from hpcps.launch.environment import in_slurm_step, output_of
+from hpcps.launch.environment import in_slurm_step, integer_in, output_of
 
 __all__ = [
     "Component",
@@ -168,8 +168,7 @@ def has_cpus_per_gpu(run: Callable[[Sequence[str]], str] = output_of) -> bool:
 
 
 def _number(environ: Mapping[str, str], name: str) -> int:
-    text = environ.get(name, "")
-    return int(text) if text.isascii() and text.isdigit() else 0
+    return integer_in(environ, name) or 0
 
 
 # Lists the nodes of the enclosing Slurm job, each with its tasks and GPUs.

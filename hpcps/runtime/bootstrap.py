@@ -37,6 +37,7 @@ from hpcps.launch.environment import (
     mpi_defaults,
     usable_cores,
 )
+from hpcps.launch.host_identity import locate_endpoints
 from hpcps.launch.layout import FIRST_LAYOUT_VARIABLE, PER_GPU_VARIABLE, Layout
 from hpcps.launch.probes import port_rates
 from hpcps.launch.slurm import check_step, component_of, components, is_requeued, settings_of
@@ -54,7 +55,7 @@ from hpcps.runtime.assembly import (
 from hpcps.runtime.failures import end_stalled_start, install_hooks
 from hpcps.runtime.job import Job
 from hpcps.runtime.process import Aborter, ProcessState
-from hpcps.runtime.start_settings import SCRIPT, follow_hosts, locate_endpoints, with_absolute_paths
+from hpcps.runtime.start_settings import SCRIPT, follow_hosts, with_absolute_paths
 from hpcps.telemetry.displays import open_displays
 from hpcps.telemetry.event_log import EventLog
 from hpcps.telemetry.logs import DETAIL, archive_previous_run, open_logs, run_dir

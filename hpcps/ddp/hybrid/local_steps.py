@@ -14,10 +14,9 @@ from torch.nn.parallel import DistributedDataParallel
 
 from hpcps.ddp.gradients.models import Model, ModelState
 from hpcps.ddp.gradients.reduction import describe_params, make_reduction
-from hpcps.ddp.hybrid.divided_updates import DividedUpdates
 from hpcps.ddp.hybrid.groups import Groups
 from hpcps.ddp.hybrid.pauses import Pauses
-from hpcps.ddp.hybrid.script_optimizers import ScriptOptimizers
+from hpcps.ddp.hybrid.script_updates import DividedUpdates, ScriptOptimizers
 from hpcps.errors import ConfigError
 from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.protocol.update_rule import stored_spec

@@ -16,10 +16,9 @@ from hpcps.cli.main import main
 from hpcps.core.config import RunConfig
 from hpcps.errors import LaunchError
 from hpcps.launch import host_identity
-from hpcps.launch.host_identity import Identity
+from hpcps.launch.host_identity import Identity, locate_endpoints
 from hpcps.launch.mpirun import Launcher
 from hpcps.policy.placement import choose_roles
-from hpcps.runtime.start_settings import locate_endpoints
 
 LOOPBACK = ("127.0.0.1", "::1")
 ADDRESSES = {"a": ("192.0.2.1", "2001:db8::1"), "b": ("192.0.2.2", "192.0.2.102", "2001:db8::2"), "c": ("192.0.2.3",)}
