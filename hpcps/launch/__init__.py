@@ -1,5 +1,1 @@
 """Detects and starts launchers (mpirun, Slurm), and checks hosts for the doctor. Needs only the standard library."""
-
-from __future__ import annotations
-
-__all__: list[str] = []

@@ -203,11 +203,11 @@ def check_world(hint: LauncherHint | None, *, mpi_size: int, library: str, worke
     if size == 1 and (hint.size or worker_num == 1):
         return
     count = f"{size}" if hint.size else f"{size} or more"
-    need = f"need {count}" if size > 1 else "need --worker-num 1 to run alone"
+    need = count if size > 1 else "--worker-num 1 to run alone"
     name = " ".join(re.split(r"[,\n\0]", library)[0].split())
     raise LaunchError(
         f"cannot start rank {'?' if hint.rank is None else hint.rank} of {count}: {hint.launcher} started"
-        f" {count} ranks ({hint.variable}={hint.size or hint.rank}), MPI library {name!r} sees a world of 1,"
+        f" {count} ranks ({hint.variable}={hint.size or hint.rank}), MPI library {name!r} sees a world of 1, need"
         f" {need}; {_remedy(hint.launcher, library)}",
         rank=-1 if hint.rank is None else hint.rank,
     )

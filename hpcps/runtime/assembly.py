@@ -222,11 +222,20 @@ def _with_time_limit(config: RunConfig) -> RunConfig:
 def find_supervisor(link: SupervisorLink, world: World, config: RunConfig, roles: Roles) -> JobStart:
     """Tell the supervisor of the job and its servers, and return that message. Collective: all ranks.
 
+    Unless all ranks are connected to a supervisor, the first server starts one.
     The workers do not wait until a server has started, so it is watched from here on.
     """
     first = roles.servers[0]
     if not all(gather_values(world.control, link.is_connected, bool)):
-        _start_supervisor(link, world, config, first=first)
+        address = ""
+        if world.rank == first:
+            say = partial(logger.error, "%s")
+            supervisor = Supervisor(world.size, say=say, heartbeat_timeout_s=config.comm.heartbeat_timeout_s)
+            thread = SupervisorThread(supervisor, is_local=len(world.host_leaders) == 1)
+            thread.start()
+            address = thread.address
+        name = Status(rank=first, host=world.ranks[first].host, role="server").name
+        link.connect(gather_texts(world.control, address)[first], rank=world.rank, name=name)
     layout = layout_of(world, roles)
     job = JobStart(
         workers=layout.workers,
@@ -241,19 +250,6 @@ def find_supervisor(link: SupervisorLink, world: World, config: RunConfig, roles
             link.send(job)
         link.announce_server(world.rank)
     return job
-
-
-def _start_supervisor(link: SupervisorLink, world: World, config: RunConfig, *, first: int) -> None:
-    """Connect all ranks to a new supervisor in the rank ``first``. Collective: all ranks."""
-    address = ""
-    if world.rank == first:
-        say = partial(logger.error, "%s")
-        supervisor = Supervisor(world.size, say=say, heartbeat_timeout_s=config.comm.heartbeat_timeout_s)
-        thread = SupervisorThread(supervisor, is_local=len(world.host_leaders) == 1)
-        thread.start()
-        address = thread.address
-    name = Status(rank=first, host=world.ranks[first].host, role="server").name
-    link.connect(gather_texts(world.control, address)[first], rank=world.rank, name=name)
 
 
 def _join_supervisor(
