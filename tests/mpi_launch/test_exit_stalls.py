@@ -57,7 +57,7 @@ FINALIZE = """
 import ctypes, sys, hpcps
 
 with hpcps.init() as job:
-    pass
+    job.barrier()  # the limit must not pass while the server starts
 if job.is_first:  # runs before mpi4py's handler, so that the other ranks wait in MPI_Finalize
     ctypes.pythonapi.Py_AtExit(ctypes.CDLL(None).pause)
     sys.exit(3)
@@ -70,7 +70,7 @@ class AtShutdown:
         kill(launcher, number)
 
 with hpcps.init() as job:
-    pass
+    job.barrier()  # the limit must not pass while the server starts
 sys.at_shutdown = AtShutdown()
 sys.exit(85)
 """
