@@ -131,6 +131,7 @@ def _overhead(overhead: Results) -> Table:
     cases = {
         "tiny-alone": "a tiny step in one process: CPU time / plain torch's",
         "tiny": "a tiny step on two workers: CPU time / DDP's",
+        "job": "a job of 300 such steps: CPU time of all processes, with their start / torchrun's",
         "tensors": "a step of 20,000 small tensors: CPU time / DDP's",
         "memory": "a model of 500 MB with AdamW: peak memory / DDP's",
         "megabytes-per-table": "a server's memory per table of 1,000 rows, MB",

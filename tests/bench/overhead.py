@@ -2,13 +2,14 @@
 
 Each run is a fresh job with default settings and one thread per process. Both sides draw shuffled batches from a
 loader. CPU time is that of all threads of a worker, and leaves out the first quarter of the steps; the server's is not
-counted. A figure is the median over alternating pairs of runs.
+counted. The case ``job`` counts all processes from their start. A figure is the median over alternating pairs.
 """
 
 from __future__ import annotations
 
 import argparse
 import operator
+import os
 import statistics
 import sys
 import tempfile
@@ -39,6 +40,7 @@ TORCHRUN = f"-m {DDP_LAUNCHERS['torchrun']}"
 CASES = {
     "tiny-alone": Case((ALONE, "hpcps tiny 2000"), (ALONE, "plain tiny 2000"), "cpu_s", 1.5),
     "tiny": Case((TWO_WORKERS, "hpcps tiny 1000"), (TORCHRUN, "ddp tiny 1000"), "cpu_s", 1.3),
+    "job": Case((TWO_WORKERS, "hpcps tiny 300"), (TORCHRUN, "ddp tiny 300"), "job_cpu_s", 1.3),
     "tensors": Case((TWO_WORKERS, "hpcps tensors 12"), (TORCHRUN, "ddp tensors 12"), "cpu_s", 1.1),
     "memory": Case((TWO_WORKERS, "hpcps large 4"), (TORCHRUN, "ddp large 4"), "peak_bytes", 1.0),
     "megabytes-per-table": Case(
@@ -51,12 +53,19 @@ CASES = {
 }
 
 
+def children_cpu_s() -> float:
+    times = os.times()
+    return times.children_user + times.children_system
+
+
 def measure(launcher: str, arguments: str, key: str) -> float:
     """The mean over the workers."""
+    before_s = children_cpu_s()
     with tempfile.TemporaryDirectory() as out:
         words = [sys.executable, *launcher.format(out=f"{out}/run").split(), str(SCRIPT), *arguments.split()]
         text = run_program(words, name=arguments, limit_s=600, log=Path(out, "output"))
-    return statistics.fmean(each[key] for each in read_results(text))
+    job = {"job_cpu_s": children_cpu_s() - before_s}
+    return statistics.fmean((each | job)[key] for each in read_results(text))
 
 
 def main() -> None:
