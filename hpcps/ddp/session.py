@@ -19,15 +19,12 @@ from torch.nn.parallel import DistributedDataParallel
 
 from hpcps.core.events import OptimizerEvent
 from hpcps.core.patching import TESTED_VERSIONS, untested_version
-from hpcps.ddp.balancing.assignment_client import AssignmentClient
-from hpcps.ddp.balancing.balancer import Balancer
-from hpcps.ddp.balancing.switch import DATA_PARALLEL, BalancingSwitch
-from hpcps.ddp.balancing.timing import Timing
+from hpcps.ddp.balancing.balancer import DATA_PARALLEL, Balancer, BalancingSwitch
+from hpcps.ddp.balancing.timing import AssignmentClient, MicroBatch, Timing
 from hpcps.ddp.gradients.models import Model, Models, ModelState, objection
 from hpcps.ddp.gradients.reduction import Reduction, is_scaled, needs_torch
 from hpcps.ddp.hybrid.local_steps import LocalSteps
 from hpcps.ddp.mail import Mail
-from hpcps.ddp.micro.running import MicroBatch
 from hpcps.errors import DataError
 from hpcps.runtime.job import Job
 from hpcps.torch.device.devices import is_capturing
@@ -319,7 +316,7 @@ class Session(LoopHooks):
         self._has_open_batch = True
         self._in_backward.clear()
         if place is None:
-            self._timing.begin_batch(size, inputs, size_ratio=self._balancer.size_ratio)
+            self._timing.begin_batch(size, inputs, size_ratio=self._offload.plan.size_ratio)
         else:  # the step is timed as one batch
             self._timing.begin_micro_batch(
                 place.step_samples, place.size, inputs, is_first=self._step is not place.step

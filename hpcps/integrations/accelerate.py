@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from hpcps.ddp.micro.accelerate_loop import assigned_batches, needs_equal_counts
-from hpcps.ddp.micro.steps import WholeSteps
+from hpcps.ddp.micro.steps import WholeSteps, assigned_batches, needs_equal_counts
 from hpcps.errors import ConfigError, NotBuiltError
 from hpcps.integrations import ddp
 

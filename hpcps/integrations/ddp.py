@@ -12,8 +12,7 @@ import torch
 import torch.distributed as dist
 from torch.utils.data import DataLoader
 
-from hpcps.ddp.micro.own_loop import run_step
-from hpcps.ddp.micro.steps import ddp_of
+from hpcps.ddp.micro.steps import ddp_of, run_step
 from hpcps.ddp.session import Session
 from hpcps.ddp.startup.join import join
 from hpcps.ddp.startup.unchanged import install

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from hpcps.ddp.micro.accelerate_loop import needs_equal_counts
+from hpcps.ddp.micro.steps import needs_equal_counts
 from hpcps.errors import ConfigError, NotBuiltError
 from hpcps.integrations.accelerate import check_data_parallel
 

@@ -24,7 +24,7 @@ BUDGETS = {
     "exchange": 812,
     "files": 101,
     "forecast": 550,
-    "integrations": 163,
+    "integrations": 161,
     "kernels": 1163,
     "launch": 1512,
     "policy": 1779,

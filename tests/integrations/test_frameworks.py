@@ -104,14 +104,14 @@ def test_known_trainers_and_opt_ins_reassign_micro_batches_and_equal_torchrun(ru
         "Trainer has its own training_step",
         "the trainer has a compute_loss_func",
         r"GradientNorms\.on_substep_end runs between them",
-        *(f"a micro-batch changes the model's {name};" for name in ("buffer", "attribute", "parameter")),
+        *(f"a micro-batch changes the model's {name};" for name in ("buffer", "attribute", "number", "parameter")),
         r"a micro-batch calls a collective \(\w+ at \S+/train_whole.py:\d+\)",
         "the optimizer trains a parameter outside the model",
     ):
         assert re.search(f"not reassigned to faster workers: {reason}", job.output), job.output
     found = results(run_mpi.folder, 2)
     fast, slow = (each.pop("counts") for each in found)
-    reassigned = {"trainer", "resumed", "declared", "not_finite", "by_hand"}
+    reassigned = {"trainer", "resumed", "declared", "not_finite", "with_size", "by_hand"}
     assert {name for name in fast if fast[name] != slow[name]} == reassigned
     assert all(fast[name] > 1.8 * slow[name] for name in reassigned)
     for ours, theirs in zip(found, torchrun("whole", 2), strict=True):

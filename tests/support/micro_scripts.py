@@ -8,7 +8,7 @@ import torch
 from ddp_ranks import NUM_CLASSES, NUM_FEATURES, Rank, flat, make_model, with_hpcps, with_torch
 from torch.nn.functional import cross_entropy
 
-from hpcps.ddp.micro.own_loop import run_step
+from hpcps.ddp.micro.steps import run_step
 
 NUM_ACCUMULATED = 4
 NUM_STEPS = 7

@@ -12,15 +12,22 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 
-from hpcps.ddp.balancing.assignment_client import AssignmentClient
+import torch
+
+from hpcps.ddp.balancing.timing import AssignmentClient
 from hpcps.ddp.mail import Mail
 from hpcps.ddp.rows.admission import RETURNS_LOSS
 from hpcps.ddp.rows.moves import CALL_S, pair_up
 from hpcps.ddp.rows.offload import ModelRows, Offload, Plan
+from hpcps.errors import DataError
+from hpcps.torch.intercept.sites import script_site
 from hpcps.worker.columns import Rows
 from hpcps.worker.context import WorkerContext
 
-__all__ = ["Balancer"]
+__all__ = ["DATA_PARALLEL", "Balancer", "BalancingSwitch"]
+
+DATA_PARALLEL = "use DistributedDataParallel, fully_shard or ZeRO stage 1 or 2 over all workers"
+"""The remedy for a model that hpcps cannot watch."""
 
 _EAGER_STEPS = 8
 """The first steps all end with an agreement, and so do a few after the workers have decided to examine."""
@@ -42,13 +49,63 @@ _NUM_UNMOVED = 4
 _ACCUMULATE = "a script that accumulates gradients can pass them through hpcps.integrations.ddp.micro_batches"
 
 
+class BalancingSwitch:
+    """Whether a script is balanced at all, and what its user is told if not. Once it is off, it stays off.
+
+    Attributes:
+        is_on: batches may be balanced.
+        has_model: the script has made a data-parallel model.
+    """
+
+    def __init__(self, worker: WorkerContext) -> None:
+        self.is_on = worker.config.heterogeneous and worker.num_workers > 1
+        self.has_model = False
+        self._worker = worker
+        self._num_unwrapped = 0
+
+    def stop(self, reason: str, *, remedy: str) -> None:
+        """Switch balancing off.
+
+        Raises:
+            DataError: the job only measures the script.
+        """
+        if self._worker.config.capacity.purpose.stops_script:  # it would not be stopped
+            raise DataError(f"cannot measure the script: {reason}; need a plain DDP training loop")
+        if self.is_on:
+            self.is_on = False
+            self._worker.notices.warn_unbalanced(
+                f"hpcps does not speed this up: {reason} (at {script_site()}); {remedy}"
+            )
+
+    def note_backward(self) -> None:
+        """Run before a backward pass. One without a model stops nothing: it may be a memory probe on one rank."""
+        if self.has_model or self._worker.num_workers == 1 or not torch.distributed.is_initialized():
+            return
+        reason = "the script trains without DistributedDataParallel, fully_shard or ZeRO, as with FSDP1 or a pipeline"
+        if self.is_on and not self._num_unwrapped:
+            self._worker.notices.warn_unbalanced(
+                f"hpcps does not speed this up while {reason} (at {script_site()}); {DATA_PARALLEL}"
+            )
+        self._num_unwrapped += 1
+        capacity = self._worker.config.capacity
+        if capacity.purpose.stops_script and self._num_unwrapped > capacity.settle_steps:
+            self.stop(reason, remedy=DATA_PARALLEL)
+
+    def close(self) -> None:
+        """Run when the script has ended."""
+        is_explained = self._worker.notices.warnings or self._num_unwrapped
+        if self._worker.num_workers > 1 and not (self.has_model or is_explained):
+            self._worker.notices.warn_unbalanced(
+                "hpcps did not speed this up: the script made no DDP, FSDP2 or ZeRO model in this process"
+            )
+
+
 class Balancer:
     """One worker's part of the agreement.
 
     Attributes:
         offload: moves the rows.
         fixed_partition: proportions that replace the coordinator's proposals, for ``hpcps compare``.
-        size_ratio: the samples that this worker is to compute, over those that it draws.
         has_refused: the workers have found that no rows can move.
     """
 
@@ -62,7 +119,6 @@ class Balancer:
     ) -> None:
         self.offload = Offload(worker, mail)
         self.fixed_partition: tuple[int, ...] = ()
-        self.size_ratio = 1.0
         self.has_refused = False
         self._worker = worker
         self._assignments = assignments
@@ -70,10 +126,13 @@ class Balancer:
         self._num_steps = 0
         self._next_step = 0
         self._examined_step = 0
+        self._wait_steps = 1
+        """From an examination to one for a new kind of call."""
+        self._has_moved = False
+        """Since the last examination, on any worker."""
         self._agreed = 0, time.monotonic()
         self._sample_s: deque[float] = deque(maxlen=5)
         self._mail = mail
-        self._s_per_byte: Sequence[float] = ()
         self._num_unmoved = 0
         self._num_vain = 0
         self._stop_reason = ""
@@ -108,7 +167,7 @@ class Balancer:
         if self._num_vain == _MAX_VAIN_STEPS:
             self.stop("the ranks make different numbers of forward passes; run the further ones under torch.no_grad()")
         if is_balanced:
-            self._use(Plan())
+            offload.plan = Plan()
         elif self._num_steps >= self._next_step and not (self.has_refused and offload.is_stopped):
             with self._worker.metrics.waiting():
                 self._agree()
@@ -126,7 +185,7 @@ class Balancer:
             proposal=self._assignments.proposal,
             sample_s=statistics.median_low(self._sample_s or [0.0]),
             step_s=(self._agreed[1] - last_s) / (self._num_steps - last_step),
-            has_news=offload.modules.has_news,
+            has_news=bool(offload.modules.pass_s),
             has_new_kind=offload.has_new_kind,
             has_moved=offload.has_moved,
             is_stopped=offload.is_stopped,
@@ -136,13 +195,14 @@ class Balancer:
             reason = client.broadcast_bytes(self._stop_reason.encode(), source=int(rows["is_stopped"].argmax()))
             offload.is_stopped = True
             self._refuse(reason.decode())
-            self._use(Plan())
+            offload.plan = Plan()
             return
+        self._has_moved |= bool(rows["has_moved"].any())
         if rows["has_news"].any():
             self._learn()
         sizes = self.fixed_partition or rows["proposal"].tolist()
         is_unequal = min(sizes) > 0 and max(sizes) > min(sizes)
-        self._use(self._plan(sizes, rows) if is_unequal else Plan())
+        offload.plan = self._plan(sizes, rows) if is_unequal else Plan()
         paces = self._worker.config.capacity.prior or rows["sample_s"].tolist()
         if is_unequal or max(paces) > (1 + _UNEQUAL_FRAC) * min(paces) > 0:
             self._examine_if_due(has_new_kind=bool(rows["has_new_kind"].any()))
@@ -161,7 +221,9 @@ class Balancer:
     def _examine_if_due(self, *, has_new_kind: bool) -> None:
         """A new kind of call may be rare, so the waits for those double."""
         waited = self._num_steps - self._examined_step
-        is_due = waited >= _EXAMINATION_STEPS or (has_new_kind and waited >= self._examined_step)
+        is_due = waited >= (self._wait_steps if has_new_kind else _EXAMINATION_STEPS)
+        if is_due:
+            self._wait_steps = min(2 * self._wait_steps, _EXAMINATION_STEPS) if has_new_kind else 1
         for model in self._models():
             if is_due or model.is_new:
                 self._examined_step = self._num_steps
@@ -171,11 +233,8 @@ class Balancer:
     def _learn(self) -> None:
         """Agree on what the examination has found. Collective over the workers."""
         modules = self.offload.modules
-        for reason in modules.agree():
-            self._worker.notices.warn(
-                f"rows no longer move, because {reason}; the latest steps may differ from torchrun's"
-            )
-        self._s_per_byte = self._mail.s_per_byte()
+        modules.agree(has_moved=self._has_moved)
+        self._has_moved = False
         self.has_refused = False
         if not modules.served:
             cause = next(iter(modules.refused.values()), "the model computes its loss in one module")
@@ -194,7 +253,8 @@ class Balancer:
         # A call saves at most this part of its time, and even one that moves nothing waits for two messages.
         least_s = CALL_S / (1 - min(sizes) / statistics.fmean(sizes))
         active = {name: each for name, each in served.items() if each.total_frac * batch_s >= least_s}
-        self._num_unmoved = 0 if rows["has_moved"].any() or not served else self._num_unmoved + 1
+        is_unmoved = served and not (rows["has_moved"].any() or rows["has_news"].any())
+        self._num_unmoved = self._num_unmoved + 1 if is_unmoved else 0
         if rows["has_moved"].any():
             self._say_served([each.title for each in active.values()])
         elif self._num_unmoved >= _NUM_UNMOVED and max(sizes) > (1 + _UNEQUAL_FRAC) * min(sizes):
@@ -211,19 +271,14 @@ class Balancer:
         edges = pair_up(sizes, groups if len(set(groups)) > 1 else hosts)
         if rows["has_moved"].any() and any(groups[each.sender] != groups[each.receiver] for each in edges):
             self._worker.notices.say("rows move between groups, whose paired workers wait for each other")
-        self.size_ratio = sizes[worker.worker_index] / statistics.fmean(sizes)
         return Plan(
             edges=[each for each in edges if worker.worker_index in each[:2]],
             # Kinds of calls that occur in different passes add up to more than one pass.
             active={name: each.time_frac / min(1.0, totals[name[0]]) for name, each in active.items()},
             sample_s=0.0 if is_given else float(rows["sample_s"][worker.worker_index]),
-            s_per_byte=self._s_per_byte,
+            s_per_byte=self._mail.s_per_byte(),
+            size_ratio=sizes[worker.worker_index] / statistics.fmean(sizes),
         )
-
-    def _use(self, plan: Plan) -> None:
-        self.offload.plan = plan
-        if not plan.edges:
-            self.size_ratio = 1.0
 
     def _say_served(self, titles: list[str]) -> None:
         titles = list(dict.fromkeys(titles))

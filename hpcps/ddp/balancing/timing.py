@@ -1,4 +1,7 @@
-"""Times the batches and steps of a DDP script for the worker's `StepMetrics`.
+"""Times the batches and steps of a DDP script, and reports them to the coordinator.
+
+Its assignments only propose how many samples this worker should compute, so DDP scripts and native scripts use the same
+estimate of speeds.
 
 With their waits, all workers would seem equally slow. So the clock stops for every wait for another rank.
 ``torch/intercept/wait_patches.py`` reports those that begin in Python. DDP waits for its all-reduce in a callback at
@@ -9,6 +12,7 @@ layer's waits for its parameters and for the reduction of its gradients.
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import torch
@@ -16,17 +20,28 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import RemovableHandle
 
 from hpcps.ddp.gradients.models import Model
-from hpcps.protocol.batch_messages import BatchAssignment
+from hpcps.protocol.batch_messages import PROMPT_BATCHES, STREAM_SAMPLES, BatchAssignment
 from hpcps.torch.device.devices import DeviceClock, memory_meter, oom_counter
 from hpcps.torch.intercept.autograd import uncompiled
 from hpcps.torch.intercept.wait_patches import unwatch_waits, watch_waits
 from hpcps.torch.nested import tensors_in
 from hpcps.worker.context import WorkerContext
+from hpcps.worker.epoch import Epoch
+from hpcps.worker.stopwatch import Span
+from hpcps.worker.training_loop import TrainingLoop
 
-__all__ = ["StepTime", "Timing"]
+__all__ = ["AssignmentClient", "LoaderSize", "MicroBatch", "StepTime", "Timing"]
 
 _NESTING_STEPS = 3
 """Steps after which a model without nested backward passes is spared the hooks that look for them."""
+
+
+class LoaderSize(NamedTuple):
+    """The batches of a loader; ``num_batches`` is 0 if unknown."""
+
+    global_batch: int
+    num_batches: int = 0
+    is_balanced: bool = False
 
 
 class StepTime(NamedTuple):
@@ -34,6 +49,38 @@ class StepTime(NamedTuple):
 
     sizes: list[int]
     sample_s: float
+
+
+@dataclass(slots=True, kw_only=True)
+class MicroBatch:
+    """A whole micro-batch in this worker's step, which the session times as one batch.
+
+    Attributes:
+        step: the same object for all micro-batches of a step.
+        size: its samples.
+        step_samples: samples of all the worker's micro-batches in the step.
+        done_samples: samples of its micro-batches up to and including this one.
+        is_last: its backward pass reduces the gradient.
+        shape: the loader size of the step of all workers; None in the first step.
+        work: the timed spans up to the end of each of its backward passes.
+        has_synced: one of them has reduced a gradient.
+        inputs: in the first step, the arguments of its latest forward pass.
+    """
+
+    step: object
+    size: int
+    step_samples: int
+    done_samples: int
+    is_last: bool
+    shape: LoaderSize | None
+    work: list[Span] = field(default_factory=list)
+    has_synced: bool = False
+    inputs: Any = None
+
+    def end_backward(self, work: Span, *, synced: bool) -> None:
+        """Run at the end of a backward pass, with the work since the end of the previous one."""
+        self.work.append(work)
+        self.has_synced |= synced
 
 
 class Timing:
@@ -190,6 +237,90 @@ class Timing:
             self._nesting_hooks.clear()  # they stay registered
             if self.begin_wait():
                 _after_queued_callbacks(self.end_wait)
+
+
+class AssignmentClient:
+    """Reports the batches to the coordinator, and gets its proposals. All workers must make the same calls.
+
+    Attributes:
+        shape: the loader size of the latest batch; None before the first.
+    """
+
+    def __init__(self, loop: TrainingLoop) -> None:
+        self.shape: LoaderSize | None = None
+        self._size = 0
+        self._num_batches = 0
+        self._loop = loop
+        self._first_step: tuple[int, int, int] | None = None
+        """Of the first step that `count_step` has seen: all workers' samples, the batches of one, and the loader's."""
+        self._num_due = 0
+        """Batches of the current step that `count_batch` may count."""
+        self._num_counted = 0
+        self._loaders: dict[LoaderSize, int] = {}
+        self._epochs: dict[LoaderSize, Epoch] = {}
+
+    @property
+    def proposal(self) -> int:
+        """The local batch size that the coordinator proposes for `shape`; 0 before the first batch.
+
+        At the start of a job it is the one that follows the latest `advance`, so that a straggler is relieved one step
+        sooner.
+        """
+        if self.shape is None or not self.shape.is_balanced or self._num_batches > PROMPT_BATCHES:
+            return self._size
+        upcoming = self._loop.wait_assignment(self._epochs[self.shape])
+        return self._size if upcoming.end else upcoming.count
+
+    def count_batch(self) -> None:
+        """Count a batch that does not end its step. Workers may differ in their number."""
+        if self.shape is not None and self._num_counted + 1 < self._num_due:
+            self._num_counted += 1
+            self.advance(self.shape)
+
+    def count_step(self, sizes: list[int], *, loader_length: int, is_balanced: bool) -> None:
+        """Count a step with batches of these sizes. All steps count as the first one. Collective over the workers."""
+        if self._first_step is None:
+            row = [max(1, sum(sizes)), max(1, len(sizes)), loader_length]
+            samples, counts, lengths = self._loop.client.gather(row, "the other workers' batch sizes").T
+            self._first_step = int(samples.sum()), int(counts.min()), int(lengths.min())
+        num_samples, num_batches, length = self._first_step
+        self._num_due = num_batches if is_balanced else 1
+        per_epoch = length if is_balanced else -(-length // num_batches)
+        for _ in range(max(1, self._num_due - self._num_counted)):
+            self.advance(LoaderSize(num_samples // self._num_due, per_epoch, is_balanced))
+        self._num_counted = 0
+
+    def advance(self, shape: LoaderSize) -> None:
+        """Count a batch, report the measurements, and take the next proposal."""
+        loop = self._loop
+        if shape != self.shape:
+            if self.shape is not None:
+                loop.exit_loop(self._epochs[self.shape])
+            self.shape = shape
+            self._begin_epoch(shape)
+        while (assignment := loop.wait_assignment(self._epochs[shape])).end:
+            loop.end_epoch(self._epochs[shape])
+            self._begin_epoch(shape)
+        epoch = self._epochs[shape]
+        epoch.num_assigned = epoch.num_done = epoch.num_yielded = assignment.index + 1
+        loop.look_ahead(epoch, depth=1)
+        self._size = assignment.count
+        self._num_batches += 1
+        loop.adopt(assignment)
+        for hook in loop.hooks:
+            hook.before_batch(assignment)
+
+    def _begin_epoch(self, shape: LoaderSize) -> None:
+        loop = self._loop
+        if shape not in self._loaders:
+            num_samples = shape.global_batch * shape.num_batches or STREAM_SAMPLES
+            self._loaders[shape] = loop.open_loader(
+                num_samples, shape.global_batch, trains=True, is_even=not shape.is_balanced, is_script=True
+            )
+        epoch = loop.begin_epoch(self._loaders[shape], self._epochs.get(shape), trains=True, lookahead=0)
+        self._epochs[shape] = epoch
+        loop.metrics.epoch = epoch.number
+        loop.look_ahead(epoch, depth=1)
 
 
 def _num_elems(inputs: object) -> int:

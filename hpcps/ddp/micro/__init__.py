@@ -3,8 +3,7 @@
 Each worker draws its micro-batches from its own loader, as under torchrun. The gradient of a step is their sum wherever
 they run, so neither the sampler nor the form of the loss matters.
 
-    trainer_loop.py, own_loop.py, accelerate_loop.py   the loops; only known trainers need no opt-in
-    steps.py, running.py                               run one optimizer step
-    assignment.py, packing.py                          who runs which batch, and its transfer
-    trl_metrics.py                                     what TRL gathers in every micro-batch
+    trainer_loop.py             the loop of known trainers, which need no opt-in, and what they log
+    steps.py                    runs one optimizer step, also for the loops that opt in
+    assignment.py, packing.py   who runs which batch, and its transfer
 """

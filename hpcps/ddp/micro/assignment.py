@@ -28,7 +28,7 @@ from hpcps.torch.nested import leading_length, tensors_in
 from hpcps.worker.columns import RowFormat, Rows
 from hpcps.worker.context import WorkerContext
 
-__all__ = ["Assigner", "Assignment", "Offers", "features_of"]
+__all__ = ["Assigner", "Assignment", "features_of"]
 
 _HEAD = RowFormat("count", "classes", "s_per_byte", "num_steps", coefficients=NUM_FEATURES, limits=NUM_FEATURES)
 """The start of a worker's row. A `_BATCH` follows for each batch."""
@@ -45,35 +45,6 @@ def features_of(batch: object) -> Floats:
 
 
 @dataclass(frozen=True, slots=True)
-class Offers:
-    """The micro-batches that the workers have drawn for a step.
-
-    Attributes:
-        own: this worker's batches.
-        packed: the packed form of each of them, or None if it cannot be sent.
-        heads: each worker's columns.
-        table: the numbers of all batches, by worker.
-        owners: the worker of each row of the table.
-    """
-
-    own: Sequence[Any]
-    packed: list[Packed | None]
-    heads: Rows
-    table: Rows
-    owners: Ints
-
-    @property
-    def num_samples(self) -> int:
-        """The number of samples of all workers."""
-        return int(self.table["samples"].sum())
-
-    @property
-    def can_be_sent(self) -> bool:
-        """Whether any batch can."""
-        return bool(self.table["bytes"].any())
-
-
-@dataclass(frozen=True, slots=True)
 class Assignment:
     """The micro-batches that one worker runs. A received one is unpacked when its turn comes."""
 
@@ -83,13 +54,17 @@ class Assignment:
     """Whether a batch has been reassigned on any worker."""
     origins: list[tuple[int, int]]
     """For each batch: the worker that has drawn it, and its place among that worker's."""
+    heads: Rows
+    """Each worker's columns."""
+    table: Rows
+    """The columns of all workers' batches; ``bytes`` is 0 for one that cannot be sent."""
 
 
 class Assigner:
     """One worker's part of the agreement.
 
     Attributes:
-        unsendable: what keeps a batch of the latest offer from being sent, or "".
+        unsendable: what keeps a batch of the latest step from being sent, or "".
     """
 
     def __init__(self, worker: WorkerContext, mail: Mail) -> None:
@@ -119,10 +94,47 @@ class Assigner:
             headroom = 1.0
         self._limits = np.maximum(self._largest, largest * min(headroom, _UNLIMITED))
 
-    def offer(self, batches: Sequence[Any], *, num_steps: int) -> Offers:
-        """Tell the others about this worker's batches and steps per epoch. Collective over the workers."""
+    def assign(
+        self, drawn: Sequence[Any], device: torch.device, *, num_steps: int, speeds: Sequence[float] = ()
+    ) -> Assignment:
+        """Assign the batches of a step, and send reassigned ones. Collective over the workers.
+
+        Args:
+            drawn: this worker's batches under torchrun.
+            device: the model's.
+            num_steps: its steps per epoch.
+            speeds: relative speeds that replace the measured ones.
+        """
         self.unsendable = ""
-        packed = [self._pack(batch) for batch in batches]
+        packed = [self._pack(batch) for batch in drawn]
+        heads, table, owners = self._offer(drawn, packed, num_steps)
+        runners = self._runners(heads, table, owners, speeds)
+        index = self._worker.worker_index
+        is_own = owners == index
+        kept = []
+        for batch, parts, runner in zip(drawn, packed, runners[is_own].tolist(), strict=True):
+            if runner == index:
+                kept.append(batch)
+            else:
+                self._mail.send(runner, _KEY, parts or ())
+        received = np.flatnonzero((runners == index) & ~is_own)
+
+        def batches() -> Iterator[Any]:
+            yield from kept[:-1]
+            for owner in owners[received].tolist():  # these have travelled meanwhile
+                yield self._packer.unpack(self._mail.receive(owner, _KEY), device)
+            yield kept[-1]
+
+        rows = np.insert(np.flatnonzero((runners == index) & is_own), -1, received)
+        places = rows - np.searchsorted(owners, owners[rows])
+        origins = list(zip(owners[rows].tolist(), places.tolist(), strict=True))
+        sizes = table["samples"][rows].astype(int).tolist()
+        return Assignment(batches(), sizes, bool((runners != owners).any()), origins, heads, table)
+
+    def _offer(
+        self, batches: Sequence[Any], packed: Sequence[Packed | None], num_steps: int
+    ) -> tuple[Rows, Rows, Ints]:
+        """Return each worker's columns, those of all batches, and the owner of each batch."""
         entries: list[float] = []
         for batch, each in zip(batches, packed, strict=True):
             num_bytes = sum(part.nbytes for part in each or ())
@@ -143,38 +155,7 @@ class Assigner:
             rows = self._gather(head, entries)
         slots = rows[:, len(head) :].reshape(len(rows), self._num_slots, _BATCH.width)
         table = _BATCH.unpack(slots[np.arange(self._num_slots) < counts[:, None]])
-        owners = np.repeat(np.arange(len(rows)), counts)
-        return Offers(batches, packed, heads, table, owners)
-
-    def assign(self, offers: Offers, device: torch.device, *, speeds: Sequence[float] = ()) -> Assignment:
-        """Assign the batches, and send reassigned ones. Collective over the workers.
-
-        Args:
-            offers: the result of `offer`.
-            device: the model's.
-            speeds: relative speeds that replace the measured ones.
-        """
-        index = self._worker.worker_index
-        runners = self._runners(offers, speeds)
-        has_reassigned = bool((runners != offers.owners).any())
-        is_own = offers.owners == index
-        kept = [batch for batch, runner in zip(offers.own, runners[is_own], strict=True) if runner == index]
-        is_received = (runners == index) & ~is_own
-        for packed, runner in zip(offers.packed, runners[is_own].tolist(), strict=True):
-            if packed and runner != index:
-                self._mail.send(runner, _KEY, packed)
-
-        def batches() -> Iterator[Any]:
-            yield from kept[:-1]
-            for owner in offers.owners[is_received].tolist():  # these have travelled meanwhile
-                yield self._packer.unpack(self._mail.receive(owner, _KEY), device)
-            yield kept[-1]
-
-        own_rows = np.flatnonzero((runners == index) & is_own)
-        rows = np.concatenate([own_rows[:-1], np.flatnonzero(is_received), own_rows[-1:]])
-        places = rows - np.searchsorted(offers.owners, offers.owners[rows])
-        origins = list(zip(offers.owners[rows].tolist(), places.tolist(), strict=True))
-        return Assignment(batches(), offers.table["samples"][rows].astype(int).tolist(), has_reassigned, origins)
+        return heads, table, np.repeat(np.arange(len(rows)), counts)
 
     def _pack(self, batch: object) -> Packed | None:
         try:
@@ -189,12 +170,11 @@ class Assigner:
         with self._worker.metrics.waiting():
             return self._worker.client.gather(row, "the other workers' micro-batches")
 
-    def _runners(self, offers: Offers, speeds: Sequence[float]) -> Ints:
+    def _runners(self, heads: Rows, table: Rows, owners: Ints, speeds: Sequence[float]) -> Ints:
         config = self._worker.config
-        heads = offers.heads
-        features = offers.table["features"]
+        features = table["features"]
         coefficients = heads["coefficients"]
-        transfer_s = offers.table["bytes"] * heads["s_per_byte"].max()
+        transfer_s = table["bytes"] * heads["s_per_byte"].max()
         is_measured = bool(coefficients.any(axis=1).all())
         if not speeds and (self._num_steps < config.capacity.settle_steps or not is_measured):
             speeds = config.capacity.prior
@@ -203,14 +183,13 @@ class Assigner:
             transfer_s = np.zeros(len(features))
         # With unequal counts, the workers' losses may be divided by different numbers.
         if np.ptp(heads["count"]) or np.ptp(heads["classes"]) or not (speeds or is_measured):
-            return offers.owners
-        fits = (features[None] <= heads["limits"][:, None]).all(axis=2) & (offers.table["bytes"] > 0)
-        fits[:, np.cumsum(np.bincount(offers.owners)) - 1] = False
+            return owners
+        fits = (features[None] <= heads["limits"][:, None]).all(axis=2) & (table["bytes"] > 0)
+        fits[:, np.cumsum(np.bincount(owners)) - 1] = False
         seconds = predict(coefficients, features)
-        is_own = offers.owners == np.arange(len(heads))[:, None]
+        is_own = owners == np.arange(len(heads))[:, None]
         seconds = np.where(is_own, seconds, np.where(fits, seconds + transfer_s, np.inf))
         caps = np.array(config.partition.caps or [0] * len(heads), np.int64)
-        caps = np.minimum(
-            *(np.where(each, each, offers.num_samples) for each in (caps, config.partition.max_batch_size))
-        )
-        return deal(seconds, offers.owners, max_counts=caps * len(features) // offers.num_samples)
+        num_samples = int(table["samples"].sum())
+        caps = np.minimum(*(np.where(each, each, num_samples) for each in (caps, config.partition.max_batch_size)))
+        return deal(seconds, owners, max_counts=caps * len(features) // num_samples)

@@ -155,7 +155,7 @@ def _check_rebuilds(value: Any, form: str) -> None:
     items = contents(value)[1]
     try:
         rebuilt = assemble(type(value), form, items)
-        is_same = _are_same(contents(rebuilt)[1], items)
+        is_same = _is_same(contents(rebuilt)[1], items)
     except Exception as error:  # the class is the script's
         raise Unsendable(f"a {name}, which cannot be built from its items") from error
     if not is_same:
@@ -165,13 +165,9 @@ def _check_rebuilds(value: Any, form: str) -> None:
             raise Unsendable(f"a {name} with the attribute {key} beside its items")
 
 
-def _are_same(one: list[Any], other: list[Any]) -> bool:
-    return len(one) == len(other) and all(map(_is_same, one, other))
-
-
 def _is_same(one: Any, other: Any) -> bool:
     if one is other or type(one) is not type(other):
         return one is other
     if type(one) in (dict, list, tuple):
-        return _are_same(contents(one)[1], contents(other)[1])
+        return len(one) == len(other) and all(map(_is_same, contents(one)[1], contents(other)[1]))
     return type(one) in (int, float, str, bytes) and bool(one == other)

@@ -6,13 +6,18 @@ The first step runs as under torchrun, and times the workers. In each later one 
 Every worker runs a last micro-batch, so a collective in it finds its partners. One in any other micro-batch does not,
 once the counts differ. It is an *objection*: before the first reassignment it leaves the loop to the session, and
 afterwards it is an error.
+
+`run_step` and `assigned_batches` drive the steps of a hand-written loop and of accelerate's. Such a loop makes more or
+fewer iterations than under torchrun, so the script must opt in.
 """
 
 from __future__ import annotations
 
+import itertools
 import os
+import weakref
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, closing
+from contextlib import AbstractContextManager, closing, nullcontext
 from typing import Any, TypeVar
 
 import msgspec
@@ -20,9 +25,9 @@ import numpy as np
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from hpcps.ddp.balancing.assignment_client import LoaderSize
+from hpcps.ddp.balancing.timing import LoaderSize, MicroBatch
 from hpcps.ddp.micro.assignment import Assigner, Assignment, features_of
-from hpcps.ddp.micro.running import MicroBatch
+from hpcps.ddp.micro.packing import snapshot
 from hpcps.ddp.session import Session
 from hpcps.errors import DataError
 from hpcps.torch.intercept.autograd import uncompiled
@@ -30,10 +35,11 @@ from hpcps.torch.intercept.sites import script_site
 from hpcps.torch.intercept.wait_patches import on_collectives
 from hpcps.torch.nested import leading_length
 
-__all__ = ["WholeSteps", "ddp_of", "with_last"]
+__all__ = ["WholeSteps", "assigned_batches", "ddp_of", "needs_equal_counts", "run_step", "with_last"]
 
 _Batch = TypeVar("_Batch")
 _ONCE_PER_STEP = "do that only in the last micro-batch of a step, or after it"
+_steps: weakref.WeakKeyDictionary[DistributedDataParallel, WholeSteps] = weakref.WeakKeyDictionary()
 
 
 def ddp_of(model: torch.nn.Module) -> DistributedDataParallel | None:
@@ -162,20 +168,18 @@ class WholeSteps:
     def _assign(self, batches: list[Any], model: DistributedDataParallel) -> Assignment:
         session = self._session
         num_steps = self._num_steps or -(-session.loader_length // len(batches))
-        offers = self._assigner.offer(batches, num_steps=num_steps)
+        assignment = self._assigner.assign(batches, model.device, num_steps=num_steps, speeds=session.fixed_partition)
+        sizes, can_be_sent = assignment.table["samples"], assignment.table["bytes"].any()
         if reason := self._assigner.unsendable:
             reason = f"a batch holds {reason}; collate only tensors, arrays, numbers and text in plain containers"
-            if offers.can_be_sent:
+            if can_be_sent:
                 session.notices.warn(f"a micro-batch cannot be reassigned: {reason}", is_local=True)
             else:
                 self._objection = reason
-        if self._shape is None and offers.can_be_sent:
-            self._shape = LoaderSize(offers.num_samples, int(offers.heads["num_steps"].min()), True)
-            session.notices.say(
-                f"balancing whole micro-batches: {len(offers.owners)} per step; a faster worker runs more micro-batches"
-                " per step"
-            )
-        assignment = self._assigner.assign(offers, model.device, speeds=session.fixed_partition)
+        if self._shape is None and can_be_sent:
+            self._shape = LoaderSize(int(sizes.sum()), int(assignment.heads["num_steps"].min()), True)
+            effect = "a faster worker runs more micro-batches per step"
+            session.notices.say(f"balancing whole micro-batches: {len(sizes)} per step; {effect}")
         self._origins = assignment.origins
         self.is_uneven = assignment.has_reassigned
         self._has_reassigned |= self.is_uneven
@@ -221,3 +225,66 @@ class WholeSteps:
                 self._has_trained = True
             elif not self._has_trained:
                 self._objection = ""  # an evaluation may gather
+
+
+def run_step(batches: Iterable[_Batch], model: DistributedDataParallel, *, session: Session | None) -> Iterator[_Batch]:
+    """Yield the micro-batches that this worker runs in one step; the gradient is reduced in the last one.
+
+    Args:
+        batches: the micro-batches that it has drawn.
+        model: the model that they train.
+        session: None under another launcher, where every worker runs its own batches.
+    """
+    drawn = list(batches if isinstance(batches, Sequence) else map(snapshot, batches))
+    placed = with_last(drawn, len(drawn))
+    step: AbstractContextManager[Iterator[tuple[_Batch, bool]]] = nullcontext(placed)
+    if session is not None and drawn:
+        if model not in _steps:
+            _steps[model] = WholeSteps(session)
+        step = _steps[model].running(placed, model, count=len(drawn))
+    syncs = model.require_backward_grad_sync
+    try:
+        with step as assigned:
+            for batch, is_last in assigned:
+                model.require_backward_grad_sync = syncs and is_last
+                yield batch
+    finally:
+        model.require_backward_grad_sync = syncs
+
+
+def needs_equal_counts(accelerator: Any, num_accumulated: int) -> str:
+    """Return why all workers must run the same number of batches per step, or ""."""
+    if num_accumulated < 2:
+        return "there is no accumulation; set gradient_accumulation_steps to 2 or more"
+    if accelerator.gradient_state.plugin_kwargs.get("sync_each_batch"):
+        return "every batch is reduced; leave out sync_each_batch"
+    return ""
+
+
+def assigned_batches(loader: Any, accelerator: Any, *, steps: WholeSteps) -> Iterator[Any]:
+    """Yield this worker's batches of accelerate's loader, and let ``accumulate`` reduce in the last of each step."""
+    batches = iter(loader)
+    has_ended = False
+
+    def draw(first: Any, count: int) -> Iterator[tuple[Any, bool]]:
+        nonlocal has_ended
+        for number, batch in enumerate(itertools.chain([first], batches), start=1):
+            has_ended = loader.end_of_dataloader
+            if has_ended or number == count:
+                yield batch, True
+                return
+            yield snapshot(batch), False
+
+    for first in batches:
+        count = accelerator.gradient_accumulation_steps
+        model = steps.wrapper_of(accelerator._models)
+        # A step is under way if the script has left an earlier loop in its middle.
+        if model is None or accelerator.step % count or not steps.is_active:
+            yield first
+            continue
+        with steps.running(draw(first, count), model, count=count) as assigned:
+            for batch, is_last in assigned:
+                loader.end_of_dataloader = has_ended and is_last
+                if steps.is_uneven:
+                    accelerator.step = count - 1 if is_last else 0
+                yield batch

@@ -7,24 +7,27 @@ worker that has drawn it.
 
 from __future__ import annotations
 
-import functools
 import math
+import operator
 import sys
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field
+from functools import partial, partialmethod, wraps
 from typing import Any
+from unittest import mock
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from hpcps.core import patching
-from hpcps.ddp.micro.accelerate_loop import needs_equal_counts
-from hpcps.ddp.micro.steps import WholeSteps, ddp_of, with_last
-from hpcps.ddp.micro.trl_metrics import GatheredMetrics, replaced
+from hpcps.ddp.micro.steps import WholeSteps, ddp_of, needs_equal_counts, with_last
 from hpcps.ddp.rows.admission import leaves_values
+from hpcps.ddp.rows.settings import Settings, changes, settings_of
 from hpcps.ddp.session import Session
 from hpcps.torch.model.write_watch import bit_sum
+from hpcps.torch.nested import tensors_in
 
 __all__ = ["patch"]
 
@@ -42,17 +45,20 @@ _STEP_METHODS = (
 )
 _LOSS_LIBRARIES = ("sentence_transformers.", "transformers.", "torch.")
 
+_replaced = partial(mock.patch.multiple, create=True)
+"""Sets attributes of an instance for a while."""
+
 
 def patch(module: Any, *, session: Session) -> None:
     """Defer the micro-batches of every ``Trainer.train`` that accumulates, unless ``micro_batches=False``."""
     original = module.Trainer.train
 
-    @functools.wraps(original)
+    @wraps(original)
     def train(trainer: Any, *args: Any, **kwargs: Any) -> Any:
         is_refused = getattr(trainer, "_micro_batches", None) is False
         if is_refused or needs_equal_counts(trainer.accelerator, trainer.args.gradient_accumulation_steps):
             return original(trainer, *args, **kwargs)
-        with replaced(trainer, training_step=_DeferredStep(trainer, session)):  # on the instance: before any subclass
+        with _replaced(trainer, training_step=_DeferredStep(trainer, session)):  # on the instance: before any subclass
             return original(trainer, *args, **kwargs)
 
     patching.patch(module.Trainer, "train", lambda _: train)
@@ -108,7 +114,7 @@ class _DeferredStep:
         self._model = model
         self._ddp = ddp_of(model)
         self._steps = WholeSteps(self._session, num_steps=num_steps, is_declared=self._is_declared)
-        self._metrics = GatheredMetrics(trainer) if has_known_metrics(trainer) else None
+        self._metrics = _GatheredMetrics(trainer) if _has_known_metrics(trainer) else None
         self._calls: list[tuple[tuple[Any, ...], dict[str, Any]]] = []
         self._is_between_steps = self._is_first_step = True
 
@@ -122,7 +128,7 @@ class _DeferredStep:
         is_coarse = trainer.args.gradient_accumulation_steps < min(_FINE_STEPS, trainer.args.train_batch_size)
         if is_coarse and self._is_first_step and not self._session.has_refused_to_split:
             return False
-        reason = unknown_part(trainer, self.__wrapped__)
+        reason = _unknown_part(trainer, self.__wrapped__)
         may_gather = self._metrics is None and hasattr(trainer, "_metrics")  # which an opt-in does not allow either
         return self._steps.agree(f"{reason}; {_OPT_IN}" if reason and not may_gather else reason)
 
@@ -131,23 +137,27 @@ class _DeferredStep:
         calls, self._calls = self._calls, []
         compute_loss = trainer.compute_loss
         results: list[_Logged] = []
-        before: dict[str, object] = {}
+        before = None
+        waiting = self._session.job.loop.worker.metrics.waiting  # the checks are no part of a micro-batch's time
         with self._steps.run(with_last(calls, len(calls)), ddp, count=len(calls)) as assigned:
             for (args, kwargs), is_last in assigned:
                 logged = _Logged()
                 stand_ins: dict[str, Any] = {"track_loss_components": logged.track}
                 if self._metrics is not None:
                     may_fail = self._is_first_step and not results
-                    stand_ins["compute_loss"] = functools.partial(self._record, compute_loss, logged, may_fail)
+                    stand_ins["compute_loss"] = partial(self._record, compute_loss, logged, may_fail)
                 trainer.accelerator.gradient_state._set_sync_gradients(is_last)
-                with nullcontext() if is_last else ddp.no_sync(), replaced(trainer, **stand_ins):
+                with nullcontext() if is_last else ddp.no_sync(), _replaced(trainer, **stand_ins):
                     logged.loss = self.__wrapped__(self._model, *args, **kwargs)
                 results.append(logged)
                 # Not before the first one, whose forward pass brings DDP's buffers and hybrid mode's merges.
-                if len(results) == 1 and not is_last:
-                    before = self._tensor_states(ddp)
-                    self._check_leftovers(ddp)
-        self._check(ddp, before)
+                if len(results) == 1 and not (is_last or self._is_declared):
+                    with waiting():
+                        before, inputs = self._states(ddp), self._steps.places[0].inputs
+                        if inputs is not None and leaves_values(ddp.module, inputs):
+                            self._steps.add_objection(f"the model keeps values of its batches; {_OPT_IN}")
+        with waiting():
+            self._check(ddp, before, last=calls[-1])
         self._is_first_step = False
         return results
 
@@ -163,24 +173,23 @@ class _DeferredStep:
             self._metrics = None
         return compute_loss(*args, **kw)
 
-    def _tensor_states(self, ddp: DistributedDataParallel) -> dict[str, object]:
-        if self._is_declared:
-            return {}
-        with self._session.job.loop.worker.metrics.waiting():  # it is no part of a micro-batch's time
-            return tensor_states(ddp.module, reads_parameters=self._is_first_step)
+    def _states(self, ddp: DistributedDataParallel) -> tuple[Settings, Settings]:
+        return _tensor_states(ddp.module, reads_parameters=self._is_first_step), settings_of(ddp.module)
 
-    def _check_leftovers(self, ddp: DistributedDataParallel) -> None:
-        inputs = self._steps.places[0].inputs
-        with self._session.job.loop.worker.metrics.waiting():
-            if inputs is not None and not self._is_declared and leaves_values(ddp.module, inputs):
-                self._steps.add_objection(f"the model keeps values of its batches, as for metrics; {_OPT_IN}")
+    def _check(self, ddp: DistributedDataParallel, before: tuple[Settings, Settings] | None, *, last: object) -> None:
+        """Object to a step that has done more than add to the reduced gradient.
 
-    def _check(self, ddp: DistributedDataParallel, before: dict[str, object]) -> None:
-        """Object to a step that has done more than add to the reduced gradient."""
-        after = self._tensor_states(ddp) if before else {}
-        if changed := [name for name in after if after[name] != before.get(name)]:
-            self._steps.add_objection(f"a micro-batch changes the model's {changed[0]}; {_OPT_IN}")
-        if unreduced_parameter(self._trainer.optimizer, ddp):
+        The model may note a size of its batch: the ``last`` call is this worker's own, so that ends as under torchrun.
+        """
+        if before:
+            tensors, settings = map(changes, before, self._states(ddp))
+            sizes = {size for each in tensors_in(last) if not each.is_nested for size in each.shape}
+            numbers = (name for name, each in settings.items() if isinstance(each, float) or type(each) is int)
+            if changed := [*tensors, *(name for name in numbers if self._is_first_step or settings[name] not in sizes)]:
+                self._steps.add_objection(f"a micro-batch changes the model's {changed[0]}; {_OPT_IN}")
+        # A gradient that DDP does not reduce depends on who has run a batch.
+        params = {param for group in self._trainer.optimizer.param_groups for param in group["params"]}
+        if any(param.grad is not None for param in params - set(ddp._module_parameters)):
             self._steps.add_objection("the optimizer trains a parameter outside the model; move it into the model")
 
     def _log(self, results: list[_Logged]) -> float:
@@ -209,10 +218,10 @@ class _DeferredStep:
 # Which trainers have a step whose micro-batches may run on any worker without an opt-in.
 #
 # Their step is library code that the tests compare with torchrun, nothing of the script runs between its micro-batches,
-# and those leave the model's tensors as they are.
+# and those leave the model's tensors and numbers as they are.
 
 
-def unknown_part(trainer: Any, training_step: Any) -> str:
+def _unknown_part(trainer: Any, training_step: Any) -> str:
     """Name what a trainer's step has besides known code; "" if nothing.
 
     Args:
@@ -239,31 +248,24 @@ def unknown_part(trainer: Any, training_step: Any) -> str:
     return ""
 
 
-def has_known_metrics(trainer: Any) -> bool:
+def _has_known_metrics(trainer: Any) -> bool:
     """Return whether a trainer's loss is that of a known trainer of TRL, which gathers only to log."""
     methods = [method for _, method in _definitions(trainer, _LOSS_METHODS)]
     return _module_of(methods[0]) in _TRL and all(_is_known(trainer, each) for each in methods)
 
 
-def unreduced_parameter(optimizer: Any, model: DistributedDataParallel) -> bool:
-    """Return whether an optimizer has a gradient that DDP does not reduce, so that it depends on who ran a batch."""
-    reduced = set(model._module_parameters)
-    params = (param for group in optimizer.param_groups for param in group["params"])
-    return any(param.grad is not None and param not in reduced for param in params)
-
-
-def tensor_states(model: torch.nn.Module, *, reads_parameters: bool) -> dict[str, object]:
+def _tensor_states(model: torch.nn.Module, *, reads_parameters: bool) -> Settings:
     """Return for each tensor of a model's modules a value that changes with it.
 
     A version misses writes through ``.data``, and counts DDP's broadcast of buffers. So it stands in for a checksum
     only for parameters, which are large, unless ``reads_parameters``.
     """
-    states: dict[str, Any] = {}
+    states: Settings = {}
     for prefix, module in model.named_modules():
         for name, value in (*module._parameters.items(), *module._buffers.items(), *vars(module).items()):
             if isinstance(value, torch.Tensor):
                 is_read = reads_parameters or name not in module._parameters
-                states[f"{prefix}.{name}".lstrip(".")] = _state(value, is_read=is_read)
+                states[prefix, name] = _state(value, is_read=is_read)
     return {name: each.item() if isinstance(each, torch.Tensor) else each for name, each in states.items()}
 
 
@@ -290,3 +292,118 @@ def _is_known(trainer: Any, method: Any) -> bool:
     if module in _TRL:  # older versions keep their metrics elsewhere
         return hasattr(trainer, "_metrics") and hasattr(trainer, "_total_train_tokens")
     return module in _MODULES or module.startswith("sentence_transformers.")
+
+
+# The metrics that TRL's trainers gather in every micro-batch, computed once per step instead.
+#
+# While the loss is computed, a gather records this worker's tensor, and returns a _Formula as its result. TRL's own
+# code then builds the formula of each metric. After the step the workers exchange the recorded tensors, and evaluate
+# the formulas for the first micro-batch of all ranks, then for the second, and so on: the values that torchrun logs.
+
+
+class _Formula:
+    """A function of the gathered tensors. What TRL's metrics do not need raises `TypeError` or `AttributeError`."""
+
+    def __init__(self, evaluate: Callable[[Sequence[torch.Tensor]], Any]) -> None:
+        self.evaluate = evaluate
+        self._is_guarded = False
+
+    def _apply(self, function: Callable[..., Any], *others: Any) -> _Formula:
+        operands = [each.evaluate if isinstance(each, _Formula) else _constant(each) for each in (self, *others)]
+        return _Formula(lambda gathered: function(*(each(gathered) for each in operands)))
+
+    sum = partialmethod(_apply, torch.sum)
+    mean = partialmethod(_apply, torch.mean)
+    min = partialmethod(_apply, torch.min)
+    max = partialmethod(_apply, torch.max)
+    item = partialmethod(_apply, torch.Tensor.item)
+    __add__ = partialmethod(_apply, operator.add)
+    __floordiv__ = partialmethod(_apply, operator.floordiv)
+
+    def __gt__(self, other: object) -> bool:
+        """Take the first branch of ``total / count if count > 0 else 0.0``; the division provides the second."""
+        if type(other) is not int or other:
+            raise TypeError("a gathered value is compared")
+        self._is_guarded = True
+        return True
+
+    def __truediv__(self, other: object) -> _Formula:
+        is_guarded = isinstance(other, _Formula) and other._is_guarded
+        return self._apply(_ratio_or_zero if is_guarded else operator.truediv, other)
+
+    def __bool__(self) -> bool:
+        raise TypeError("a branch depends on a gathered value")
+
+
+def _constant(value: object) -> Callable[[object], object]:
+    if type(value) is not int:  # anything else may belong to one micro-batch
+        raise TypeError(f"a gathered value is combined with a {type(value).__name__}")
+    return lambda _: value
+
+
+def _ratio_or_zero(total: Any, count: Any) -> Any:
+    if count > 0:
+        return total / count
+    return torch.zeros(()) if isinstance(total, torch.Tensor) else 0.0
+
+
+class _Appended(list[Any]):
+    """The values that a micro-batch appends to a metric. A plain list replaces the earlier values."""
+
+
+class _GatheredMetrics:
+    """The training metrics of one trainer. All its micro-batches have the same formulas."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        self._dtypes: list[torch.dtype] = []
+        self._formulas: dict[str, list[Any]] = {}
+        self._num_tokens = _Formula(lambda _: trainer._total_train_tokens)
+
+    def record(self, compute_loss: Callable[[], Any]) -> tuple[torch.Tensor, list[torch.Tensor]]:
+        """Return a micro-batch's loss, and the tensors that it would have gathered.
+
+        Raises:
+            TypeError, AttributeError: the trainer uses a gathered value in an unknown way. Its metrics are unchanged.
+        """
+        trainer = self._trainer
+        tensors: list[torch.Tensor] = []
+
+        def gather(tensor: torch.Tensor, *, finish: Callable[[Any], Any] = lambda each: each) -> _Formula:
+            index = len(tensors)
+            tensors.append(tensor.detach().clone())
+            return _Formula(lambda gathered: finish(gathered[index]))
+
+        formulas: dict[str, list[Any]] = defaultdict(_Appended)
+        num_tokens = _Formula(lambda _: trainer._total_train_tokens)
+        with (
+            _replaced(trainer, _metrics={"train": formulas}, _total_train_tokens=num_tokens),
+            _replaced(trainer.accelerator, gather=gather, gather_for_metrics=partial(gather, finish=self._truncated)),
+        ):
+            loss = compute_loss()
+            num_tokens = trainer._total_train_tokens
+        results = [num_tokens, *(each for values in formulas.values() for each in values)]
+        if not (isinstance(loss, torch.Tensor) and all(isinstance(each, _Formula) for each in results)):
+            raise TypeError("a metric is not computed from gathered values")
+        self._dtypes = [each.dtype for each in tensors]
+        self._formulas = formulas
+        self._num_tokens = num_tokens
+        return loss, tensors
+
+    def add(self, by_rank: Sequence[Sequence[list[Any]]]) -> None:
+        """Log one micro-batch of every rank, given the rows of each tensor that it has recorded."""
+        trainer = self._trainer
+        gathered = [
+            torch.tensor([row for rows in parts for row in rows], dtype=dtype, device="cpu")
+            for dtype, *parts in zip(self._dtypes, *by_rank, strict=True)
+        ]
+        for name, formulas in self._formulas.items():
+            earlier = trainer._metrics["train"][name] if isinstance(formulas, _Appended) else []
+            earlier += [each.evaluate(gathered) for each in formulas]
+            trainer._metrics["train"][name] = earlier
+        trainer._total_train_tokens = self._num_tokens.evaluate(gathered)
+
+    def _truncated(self, gathered: torch.Tensor) -> Any:
+        """Let accelerate drop what it takes for padding at the end of a loader."""
+        with _replaced(self._trainer.accelerator, gather=lambda each: each):
+            return self._trainer.accelerator.gather_for_metrics(gathered)

@@ -6,6 +6,7 @@ The loader, the loss and the metrics see torchrun's batch, so no gradient needs 
     served.py      finds the modules whose rows may move
     moves.py       who sends to whom, and how many rows pay
     calls.py       takes a call's arguments and results apart into rows
+    settings.py    what a script may switch in a module, and thereby call for another test
     admission.py   the test that admits a module
     rehearsal.py   calls a module for that test without leaving a trace
     trips.py       the rows' way to the other worker and back, in forward and in backward

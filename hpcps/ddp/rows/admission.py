@@ -6,29 +6,39 @@
     a few of its rows, and their halves   the same outputs as in the whole batch, and the same gradients as each other
 
 The gradients are taken for a few rows only, because a test of all would cost two steps. BatchNorm uses its running
-statistics here; its rows are never split below `MIN_NORMALIZED_ROWS`. Whatever the test cannot decide is refused.
+statistics here; its rows are never split below `_MIN_NORMALIZED_ROWS`. Whatever the test cannot decide is refused.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeAlias
 
+import numpy as np
 import torch
 
 from hpcps.ddp.rows.calls import Arguments, Call, Leaves, Refusal, has_rows, leaves_of, rows_of, with_leaves
-from hpcps.ddp.rows.rehearsal import Rehearsal
+from hpcps.ddp.rows.rehearsal import Rehearsal, unreduced
+from hpcps.ddp.rows.settings import settings_of
+from hpcps.ddp.rows.trips import pooled
 from hpcps.torch.intercept.autograd import graph_nodes
 from hpcps.torch.intercept.wait_patches import num_collectives
 
-__all__ = ["MIN_NORMALIZED_ROWS", "RETURNS_LOSS", "Admission", "admit", "are_close", "leaves_values"]
+__all__ = ["ELSEWHERE", "RETURNS_LOSS", "Admission", "admit", "is_large", "leaves_values", "relative_error"]
 
-MIN_NORMALIZED_ROWS = 16
+_MIN_NORMALIZED_ROWS = 16
 """With fewer rows in a call, BatchNorm's statistics are noisy enough to give a worse model."""
 
 RETURNS_LOSS = "returns a tensor without one row per sample, such as a loss"
+ELSEWHERE = "is refused on another worker"
+
+Sharded: TypeAlias = tuple[torch.nn.Module, Callable[[bool], bool]]
+"""A model whose layers fetch their parameters from all workers, and a function that returns whether something holds on
+all of them, which keeps their calls in step.
+"""
 
 _BatchNorm = torch.nn.modules.batchnorm._BatchNorm
 _PROBE_ROWS = 4
@@ -41,6 +51,7 @@ _GRADIENT_FACTOR = 4
 _SAME_SHAPE_FRAC = 0.01
 """The part of the tolerance that is left where the kernels are the same. It shows a weak mixing in 16 bits."""
 _MIXES = "combines the rows of a batch"
+_KEEPS = "keeps a count or values of its batch in its attributes"
 
 
 @dataclass(slots=True, kw_only=True)
@@ -54,7 +65,7 @@ class Admission:
         in_bytes: the size of the inputs over that of their rows' elements, and likewise ``out_bytes`` of the outputs.
         tolerance: the relative error that rounding explains.
         rows: a few of the rows.
-        replay: returns the outputs for such rows.
+        replay: returns the outputs for such rows, given other values for some parameters, by their ids.
         seconds: the time of the script's calls in the examined step, and ``num_calls`` their number.
     """
 
@@ -65,18 +76,13 @@ class Admission:
     out_bytes: float
     tolerance: float
     rows: Leaves
-    replay: Callable[[Leaves], Leaves]
+    replay: Callable[[Leaves, dict[int, Any]], Leaves]
     seconds: float = 0.0
     num_calls: int = 0
 
 
 def admit(
-    module: torch.nn.Module,
-    forward: Callable[..., Any],
-    call: Call,
-    *,
-    group: Any,
-    agree: Callable[[bool], bool] | None = None,
+    module: torch.nn.Module, forward: Callable[..., Any], call: Call, *, group: Any, sharded: Sharded | None = None
 ) -> Admission:
     """Test a call.
 
@@ -85,32 +91,28 @@ def admit(
         forward: its method.
         call: the script's call.
         group: the process group of the workers.
-        agree: for a model whose layers fetch their parameters from all workers. It returns whether something holds on
-            all of them, which keeps their calls in step. The gradients of such a model are not compared.
+        sharded: given if its model has sharded parameters. The test is then collective over the workers.
 
     Raises:
         Refusal: the module is not admitted.
     """
-    test = _Test(module, forward, call, agree)
+    test = _Test(module, forward, call, sharded)
     num_before = num_collectives(group)
-    reason = ""
-    admission = None
+    reason, is_certain = "", True  # an exception would keep the test's tensors alive
     try:
         admission = test.run()
     except Refusal as refusal:
-        reason = str(refusal)
+        reason, is_certain = str(refusal), refusal.is_certain
     except Exception as error:  # the code is the script's
         reason = f"fails for a part of its batch ({type(error).__name__}: {str(error).partition(chr(10))[0]})"
+        is_certain = False
     if test.rehearsal.take_leftovers():
         reason = reason or "leaves values of its batch behind, as a hook that keeps features does"
     if test.rehearsal.has_written:
         reason = "writes to its input or to a tensor that outlives the call"
-    if agree is None and num_collectives(group) != num_before:
+    if sharded is None and num_collectives(group) != num_before:
         reason = "runs a collective"
-    if test.has_agreed_to_refuse:
-        raise Refusal(reason)
-    test.require(not reason, reason)
-    assert admission is not None
+    test.require(not reason, reason, is_certain)
     return admission
 
 
@@ -123,66 +125,80 @@ def leaves_values(module: torch.nn.Module, arguments: Arguments) -> bool:
     return rehearsal.take_leftovers()
 
 
-def are_close(ours: Leaves, theirs: Leaves, tolerance: float) -> bool:
-    """Return whether two results are equal up to a relative error. Infinite values, as of a mask, must be the same."""
-    for one, other in zip(ours, theirs, strict=True):
-        if not torch.is_tensor(one):
-            is_close = one == other
-        elif one.shape != other.shape:
-            is_close = False
-        elif one.is_floating_point() or one.is_complex():
-            wide = torch.promote_types(one.dtype, torch.float32)
-            is_masked = one.isinf() & (one == other)
-            one, other = (each.detach().to(wide).masked_fill(is_masked, 0) for each in (one, other))
-            is_close = bool((one - other).norm() <= tolerance * one.norm() < torch.inf)
-        else:
-            is_close = torch.equal(one, other)
-        if not is_close:
-            return False
-    return True
+def relative_error(ours: Leaves, theirs: Leaves) -> float:
+    """Return the largest one of some results; NaN if one has no size, as between indices or with an overflow."""
+    return float(np.max([_error(one, other) for one, other in zip(ours, theirs, strict=True)]))
+
+
+def is_large(error: float, tolerance: float) -> bool:
+    """Return whether half of the digits that should agree do not. Rounding exceeds a tolerance now and then."""
+    return bool(error > math.sqrt(tolerance))
+
+
+def _error(one: Any, other: Any) -> float:
+    """Infinite values, as of a mask, must be the same."""
+    if not torch.is_tensor(one):
+        return 0.0 if one == other else math.nan
+    if one.shape != other.shape or not (one.is_floating_point() or one.is_complex()):
+        return 0.0 if torch.equal(one, other) else math.nan
+    wide = torch.promote_types(one.dtype, torch.float32)
+    is_masked = one.isinf() & (one == other)
+    one, other = (each.detach().to(wide).masked_fill(is_masked, 0) for each in (one, other))
+    difference, size = float((one - other).norm()), float(one.norm())
+    return difference / (size or 1e-300) if math.isfinite(difference + size) else math.nan
 
 
 class _Test:
     def __init__(
-        self, module: torch.nn.Module, forward: Callable[..., Any], call: Call, agree: Callable[[bool], bool] | None
+        self, module: torch.nn.Module, forward: Callable[..., Any], call: Call, sharded: Sharded | None
     ) -> None:
         self.rehearsal = Rehearsal(module, forward)
         self._module = module
         self._forward = forward
         self._call = call
-        self._agree = agree
+        self._sharded = sharded
         self._norms = [each for each in module.modules() if isinstance(each, _BatchNorm) and each.training]
         self._device = next((each.device for each in module.parameters()), torch.device("cpu"))
-        self.has_agreed_to_refuse = False
+        num_last = (min(call.num_rows, _PROBE_ROWS) + 1) // 2
+        self._halves = [(0, min(call.num_rows, _PROBE_ROWS) // 2), (call.num_rows - num_last, num_last)]
+        """The start and count of the first rows and of the last, which differ most in a sorted batch."""
+        self._has_refused = False
+        """All workers know that."""
         self._has_hidden_graph = False
-        self._num_elems = max(1, call.num_elems)
 
-    def require(self, holds: bool, reason: str) -> None:
-        if not (holds if self._agree is None else self._agree(holds)):
-            self.has_agreed_to_refuse = True
-            raise Refusal(reason if not holds else "is refused on another worker")
+    def require(self, holds: bool, reason: str, is_certain: bool = False) -> None:
+        if self._has_refused or not (holds if self._sharded is None else self._sharded[1](holds)):
+            self._has_refused = True
+            raise Refusal(ELSEWHERE) if holds else Refusal(reason, is_certain)
+
+    def _require_close(self, ours: Leaves, theirs: Leaves, tolerance: float, reason: str = _MIXES) -> None:
+        error = relative_error(ours, theirs)
+        self.require(error <= tolerance, reason, is_large(error, tolerance))
 
     def run(self) -> Admission:
         call = self._call
         least = 2 if call.num_rows >= _PROBE_ROWS else 1  # `squeeze()` drops the dimension of a single row
         if any(not isinstance(each, torch.nn.SyncBatchNorm) for each in self._norms):
-            least = MIN_NORMALIZED_ROWS
+            least = _MIN_NORMALIZED_ROWS
             self.require(call.num_rows > least, f"has BatchNorm, and at most {least} rows")
         self.require(call.num_rows > 1, "gets only one row")
-        with self.rehearsal.staged(has_aliases=self._agree is None):
+        is_sharded = self._sharded is not None
+        if not is_sharded:
+            trained = (each for each in self._module.parameters() if each.requires_grad)
+            self.rehearsal.aliases = {id(each): torch.nn.Parameter(each.data) for each in trained}
+        with self.rehearsal.staged():
             for layer in self._norms:
                 layer.training = False
             out_bytes, tolerance = self._compare()
         in_bytes = sum(each.nbytes for each in call.leaves if torch.is_tensor(each))
         self.rehearsal.aliases.clear()
-        with torch.no_grad():
-            probe = [each.detach().clone() if torch.is_tensor(each) else each for each in self._probe(call.leaves)]
+        probe = [each.detach().clone() if torch.is_tensor(each) else each for each in self._rows(self._halves)]
         return Admission(
             least=least,
-            is_in_step=self._agree is not None or any(isinstance(each, torch.nn.SyncBatchNorm) for each in self._norms),
-            must_join=bool(self._norms) or self._has_hidden_graph or self._agree is not None,
-            in_bytes=in_bytes / self._num_elems,
-            out_bytes=out_bytes / self._num_elems,
+            is_in_step=is_sharded or any(isinstance(each, torch.nn.SyncBatchNorm) for each in self._norms),
+            must_join=bool(self._norms) or self._has_hidden_graph or is_sharded,
+            in_bytes=in_bytes / max(1, call.num_elems),
+            out_bytes=out_bytes / max(1, call.num_elems),
             tolerance=tolerance,
             rows=probe,
             replay=self._replayer(probe),
@@ -193,40 +209,28 @@ class _Test:
         call = self._call
         with torch.no_grad():
             whole = self._outputs(self._given(call.leaves), call.num_rows)
-            state = self.rehearsal.state()
+            kept, settings = self.rehearsal.tensors(), settings_of(self._module)
             tolerance = self._tolerance()
             if self._device.type != "cpu":
                 places = (1, call.num_rows - 1), (1, 1)  # no permutation, under which a graph may be symmetric
-                moved = call.join([call.part(call.leaves, *each) for each in places])
-                found = self._outputs(self._given(moved), call.num_rows)
-                self.require(are_close(_joined([rows_of(whole, *each) for each in places]), found, tolerance), _MIXES)
+                found = self._outputs(self._given(self._rows(places)), call.num_rows)
+                self._require_close(pooled([rows_of(whole, *each) for each in places]), found, tolerance)
             if tolerance > _TOLERANCES[torch.float32]:
                 half = call.num_rows // 2
-                other = call.join([call.part(call.leaves, 0, each) for each in (half, call.num_rows - half)])
-                found = rows_of(self._outputs(self._given(other), call.num_rows), 0, half)
-                self.require(are_close(rows_of(whole, 0, half), found, _SAME_SHAPE_FRAC * tolerance), _MIXES)
-            expected = _joined([rows_of(whole, *each) for each in self._halves])
-            probe = self._probe(call.leaves)
+                found = self._outputs(self._given(self._rows([(0, half), (0, call.num_rows - half)])), call.num_rows)
+                self._require_close(rows_of(whole, 0, half), rows_of(found, 0, half), _SAME_SHAPE_FRAC * tolerance)
         (_, num_first), (_, num_second) = self._halves
-        parts, gradient = self._differentiate(probe, [(0, num_first), (num_first, num_second)])
-        self.require(self.rehearsal.has_state(state), "keeps a count or values of its batch in its attributes")
-        self.require(are_close(expected, parts, tolerance), _MIXES)
-        if self._agree is None:
-            _, whole_gradient = self._differentiate(probe, [(0, num_first + num_second)])
-            is_close = are_close(whole_gradient, gradient, _GRADIENT_FACTOR * tolerance)
-            self.require(is_close, f"{_MIXES} in its gradient")
+        parts, gradient = self._differentiate([(0, num_first), (num_first, num_second)])
+        self.require(self.rehearsal.has_tensors(kept), _KEEPS, is_certain=True)
+        self.require(settings_of(self._module) == settings, _KEEPS)  # it may be a global cache, by the batch's size
+        self._require_close(pooled([rows_of(whole, *each) for each in self._halves]), parts, tolerance)
+        _, whole_gradient = self._differentiate([(0, num_first + num_second)])
+        self._require_close(whole_gradient, gradient, _GRADIENT_FACTOR * tolerance, f"{_MIXES} in its gradient")
         return sum(each.nbytes for each in whole if torch.is_tensor(each)), tolerance
 
-    @property
-    def _halves(self) -> list[tuple[int, int]]:
-        """The start and count of the first rows and of the last, which differ most in a sorted batch."""
-        num_rows = self._call.num_rows
-        count = min(num_rows, _PROBE_ROWS)
-        num_last = count - count // 2
-        return [(0, count // 2), (num_rows - num_last, num_last)]
-
-    def _probe(self, leaves: Leaves) -> Leaves:
-        return self._call.join([self._call.part(leaves, *each) for each in self._halves])
+    def _rows(self, parts: Sequence[tuple[int, int]]) -> Leaves:
+        """Return the leaves of a call with these parts of the batch, each given by its start and count."""
+        return self._call.join([self._call.part(self._call.leaves, *each) for each in parts])
 
     def _given(self, leaves: Leaves) -> Leaves:
         pairs = zip(leaves, self._call.leaves, strict=True)
@@ -238,14 +242,14 @@ class _Test:
         result = self.rehearsal.call(arguments)
         after = leaves_of(arguments)
         is_unchanged = len(after) == len(leaves) and all(one is other for one, other in zip(after, leaves, strict=True))
-        self.require(is_unchanged, "changes its arguments")
+        self.require(is_unchanged, "changes its arguments", is_certain=True)
         outputs = leaves_of(result)
         self.require(has_rows(outputs, num_rows) and float not in map(type, outputs), RETURNS_LOSS)
         return outputs
 
-    def _differentiate(self, probe: Leaves, parts: Sequence[tuple[int, int]]) -> tuple[Leaves, Leaves]:
+    def _differentiate(self, parts: Sequence[tuple[int, int]]) -> tuple[Leaves, Leaves]:
         """Return the outputs of some parts of the probe, and samples of the summed gradients."""
-        given = self._given(probe)
+        given = self._given(self._rows(self._halves))
         inputs: list[Any] = [each for each in given if torch.is_tensor(each) and each.requires_grad]
         params: list[Any] = list(self.rehearsal.aliases.values())
         sums: dict[int, torch.Tensor] = {}
@@ -257,20 +261,21 @@ class _Test:
             sums[id(leaf)] = sums.get(id(leaf), 0) + sample.to(torch.promote_types(sample.dtype, torch.float32))
             leaf.grad = None
 
-        hooks = [each.register_post_accumulate_grad_hook(take) for each in (*params, *inputs)]
-        with torch.set_grad_enabled(self._agree is None):
-            results = [self._outputs(self._call.part(given, start, count), count) for start, count in parts]
-            outputs = _joined(results)
-        roots = [each for each in outputs if torch.is_tensor(each) and each.requires_grad]
-        nodes = graph_nodes(torch.autograd.graph.get_gradient_edge(each).node for each in roots)
-        reached = {id(node.variable): node.variable for node in nodes if hasattr(node, "variable")}
-        known = set(map(id, (*params, *inputs)))
-        if not all(key in known or self.rehearsal.is_derived(leaf) for key, leaf in reached.items()):
-            raise Refusal("computes with a trained tensor that is neither its parameter nor its argument")
-        if roots:
-            torch.autograd.backward(roots, [self._cotangent(each) for each in roots])
-        for hook in hooks:
-            hook.remove()
+        with ExitStack() as stack, torch.enable_grad():
+            if self._sharded is not None:
+                params = stack.enter_context(unreduced(self._sharded[0]))
+            for each in (*params, *inputs):
+                stack.enter_context(each.register_post_accumulate_grad_hook(take))
+            outputs = pooled([self._outputs(self._call.part(given, start, count), count) for start, count in parts])
+            roots = [each for each in outputs if torch.is_tensor(each) and each.requires_grad]
+            nodes = graph_nodes(torch.autograd.graph.get_gradient_edge(each).node for each in roots)
+            reached = {id(node.variable): node.variable for node in nodes if hasattr(node, "variable")}
+            known = set(map(id, (*params, *inputs)))
+            is_known = all(key in known or self.rehearsal.is_derived(leaf) for key, leaf in reached.items())
+            reason = "computes with a trained tensor that is neither its parameter nor its argument"
+            self.require(is_known, reason, is_certain=True)
+            if roots:
+                torch.autograd.backward(roots, [self._cotangent(each) for each in roots])
         # Reentrant checkpointing accumulates once per call, and DDP takes a second time for an error.
         self._has_hidden_graph |= not sums.keys() <= reached.keys()
         zero = torch.zeros(1)
@@ -279,31 +284,28 @@ class _Test:
 
     def _cotangent(self, output: torch.Tensor) -> torch.Tensor:
         """Return an arbitrary gradient as small as that of a mean, beside which an injected term still shows."""
-        scale = 1.0 if torch.float16 in self.rehearsal.dtypes else 1 / max(1, output.numel())
+        scale = 1.0 if torch.float16 in self.rehearsal.operators.dtypes else 1 / max(1, output.numel())
         pattern = torch.arange(output.numel(), device=output.device) % 1009
         return (pattern.square().float().sin() * scale).to(output.dtype).view(output.shape)
 
     def _tolerance(self) -> float:
-        dtypes = set(self.rehearsal.dtypes)
+        dtypes = set(self.rehearsal.operators.dtypes)
         if self._device.type == "cuda" and torch.float32 in dtypes:  # cuDNN computes with TF32 by default
             dtypes.add(torch.float16)
         return max((_TOLERANCES.get(each, 0.0) for each in dtypes), default=0.0)
 
-    def _replayer(self, probe: Leaves) -> Callable[[Leaves], Leaves]:
+    def _replayer(self, probe: Leaves) -> Callable[[Leaves, dict[int, Any]], Leaves]:
         module, forward = self._module, self._forward
         template = self._call.arguments(probe)  # the call itself would keep the script's graph alive
         device = self._device.type
         is_cast = torch.is_autocast_enabled(device)
         dtype = torch.get_autocast_dtype(device)
 
-        def replay(leaves: Leaves) -> Leaves:
+        def replay(leaves: Leaves, params: dict[int, Any]) -> Leaves:
             """BatchNorm keeps training here: the workers have the same rows, but other running statistics."""
             rehearsal = Rehearsal(module, forward)
+            rehearsal.aliases = params
             with torch.no_grad(), torch.autocast(device, dtype, is_cast), rehearsal.staged():
                 return leaves_of(rehearsal.call(with_leaves(template, leaves)))
 
         return replay
-
-
-def _joined(results: Sequence[Leaves]) -> Leaves:
-    return [torch.cat(column) if torch.is_tensor(column[0]) else column[0] for column in zip(*results, strict=True)]

@@ -17,32 +17,27 @@ import torch
 
 from hpcps.torch.nested import leading_length
 
-__all__ = [
-    "Arguments",
-    "Call",
-    "Leaves",
-    "Refusal",
-    "Settings",
-    "as_bytes",
-    "has_rows",
-    "leaves_of",
-    "rows_of",
-    "with_leaves",
-]
+__all__ = ["Arguments", "Call", "Leaves", "Refusal", "as_bytes", "has_rows", "leaves_of", "rows_of", "with_leaves"]
 
 Leaves: TypeAlias = list[Any]
 Arguments: TypeAlias = tuple[tuple[Any, ...], dict[str, Any]]
 
 _MAX_DEPTH = 8
-_MAX_ITEMS = 16
 _CONSTANTS = (type(None), bool, str, enum.Enum, type)
-_PLAIN = (bool, int, float, str)
 _OF_DEVICE = (torch.device, torch.dtype)
 """Constants that may differ between workers whose calls match."""
 
 
 class Refusal(Exception):
-    """A call cannot be split by rows. The message continues a sentence about the module."""
+    """A call cannot be split by rows. The message continues a sentence about the module.
+
+    Attributes:
+        is_certain: moving its rows gives a wrong result. Otherwise a test could not decide.
+    """
+
+    def __init__(self, reason: str, is_certain: bool = False) -> None:
+        super().__init__(reason)
+        self.is_certain = is_certain
 
 
 def leaves_of(value: object, form: list[object] | None = None) -> Leaves:
@@ -83,37 +78,6 @@ def as_bytes(tensor: torch.Tensor) -> np.ndarray[Any, Any]:
     dense = torch.empty(tensor.numel(), dtype=tensor.dtype, device="cpu")
     dense.view(tensor.shape).copy_(tensor.detach().as_subclass(torch.Tensor))
     return dense.view(torch.uint8).numpy()
-
-
-class Settings:
-    """What a script has set on a module when it is tested: hooks, and plain attributes such as the active adapter."""
-
-    def __init__(self, module: torch.nn.Module) -> None:
-        self._hooks, self._values = self._read(module)
-
-    def changes(self, module: torch.nn.Module) -> int | None:
-        """Return a digest of the attributes that have changed since; None if the module has a new hook."""
-        hooks, values = self._read(module)
-        return zlib.crc32(repr(sorted(values - self._values)).encode()) if hooks <= self._hooks else None
-
-    @staticmethod
-    def _read(module: torch.nn.Module) -> tuple[set[object], set[tuple[int, str, str]]]:
-        layers = list(module.modules())
-        # By their code: transformers registers the same hook again whenever checkpointing is turned back on.
-        hooks: set[object] = {
-            (number, getattr(hook, "__code__", type(hook)))
-            for number, layer in enumerate(layers[1:])
-            for hook in (*layer._forward_hooks.values(), *layer._forward_pre_hooks.values())
-        }
-        attributes = (
-            (number, name, value) for number, layer in enumerate(layers) for name, value in vars(layer).items()
-        )
-        return hooks, {(number, name, repr(value)) for number, name, value in attributes if _is_plain(value)}
-
-
-def _is_plain(value: Any) -> bool:
-    is_short_list = type(value) is list and len(value) <= _MAX_ITEMS
-    return type(value) in _PLAIN or (is_short_list and all(type(each) in _PLAIN for each in value))
 
 
 class Call:

@@ -11,17 +11,16 @@ import functools
 import math
 import weakref
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import torch
 
 from hpcps.ddp.mail import Mail
-from hpcps.ddp.rows.admission import Admission
 from hpcps.ddp.rows.calls import Arguments, Call, Refusal, has_rows, leaves_of
 from hpcps.ddp.rows.moves import Edge, RowCosts, balanced_rows, choose_rows
 from hpcps.ddp.rows.rehearsal import eagerly
-from hpcps.ddp.rows.served import Candidate, Name, Served, ServedModules
+from hpcps.ddp.rows.served import Candidate, Name, Served, ServedModules, state_of
 from hpcps.ddp.rows.trips import Calls, Offer, Share, Trips
 from hpcps.torch.intercept.autograd import uncompiled
 from hpcps.torch.nested import leading_length, tensors_in
@@ -39,12 +38,14 @@ class Plan:
         active: the calls whose rows may move, each with its weight among those of its model.
         sample_s: this worker's time per sample; 0 to move rows whatever that costs.
         s_per_byte: by the worker at the other end.
+        size_ratio: the samples that this worker is to compute, over those that it draws.
     """
 
     edges: Sequence[Edge] = ()
     active: dict[Name, float] = field(default_factory=dict)
     sample_s: float = 0.0
     s_per_byte: Sequence[float] = ()
+    size_ratio: float = 1.0
 
 
 class ModelRows:
@@ -69,7 +70,6 @@ class ModelRows:
         self.returns_rows: bool | None = None
         self.mark = f"hpcps.model.{root.model}"
         self._stand_ins: dict[str, tuple[torch.nn.Module, _StandIn]] = {}
-        self._installed: list[str] = []
 
     def install(self, paths: Sequence[str] | None, begin: Callable[..., Calls]) -> None:
         """Stand in for these modules; None: for all that may be admitted."""
@@ -84,15 +84,13 @@ class ModelRows:
         for path in paths:
             module = root.module.get_submodule(path)
             if self._stand_ins.get(path, (None,))[0] is not module:
-                candidate = Candidate(root.model, path, module, root.device, root.group, root.reduced)
+                candidate = replace(root, path=path, module=module, root=root.module)
                 self._stand_ins[path] = module, _StandIn(functools.partial(begin, candidate))
             self._stand_ins[path][1].install(module)
-        self._installed = list(paths)
 
     def uninstall(self) -> None:
         """Give the modules their methods back."""
-        while self._installed:
-            module, stand_in = self._stand_ins[self._installed.pop()]
+        for module, stand_in in self._stand_ins.values():
             stand_in.uninstall(module)
 
 
@@ -104,7 +102,7 @@ class Offload:
         trips: moves the rows.
         plan: what moves.
         is_stopped: it takes part with no rows.
-        has_new_kind: a served module has been called in a way that is not tested.
+        has_new_kind: a served module has been called in a way or a state that is not tested.
         has_moved: it has given rows away since this was last reset.
     """
 
@@ -154,7 +152,7 @@ class Offload:
             model.uninstall()
         if model.is_examined:
             seconds = self.modules.now_s(model.root.device) - self.modules.test_s - self._began_s
-            self.modules.add_pass(model.root.model, seconds)
+            self.modules.pass_s.setdefault(model.root.model, []).append(seconds)
         if model.returns_rows is None:
             model.returns_rows = False
             with contextlib.suppress(Refusal):
@@ -165,8 +163,6 @@ class Offload:
 
     def before_backward(self, losses: Sequence[torch.Tensor], syncing: Sequence[ModelRows]) -> list[torch.Tensor]:
         """Return the further roots that a backward pass needs, which reduces the gradients of the ``syncing``."""
-        if not (self.plan.edges or self.trips.is_open):
-            return []
         peers = [each.sender + each.receiver - self._index for each in self.plan.edges]
         return self.trips.before_backward(losses, {each.mark: each.root.model for each in syncing}, peers)
 
@@ -187,12 +183,9 @@ class Offload:
 
     def _begin(self, candidate: Candidate, forward: Callable[..., Any], arguments: Arguments) -> Calls:
         model = self._running
-        if model is not None and self.modules.is_testing:
-            return (yield from self.modules.observed(candidate, arguments))
-        is_plain = model is None or self._is_inside
-        if is_plain or not torch.is_grad_enabled() or _is_checkpointed():
+        is_plain = self._is_inside or self.modules.is_testing
+        if model is None or is_plain or not torch.is_grad_enabled() or _is_checkpointed():
             return (yield arguments)
-        assert model is not None
         if not model.is_examined:
             calls = self._share(candidate, arguments)
         elif admission := self.modules.examine(candidate, forward, arguments):
@@ -216,12 +209,12 @@ class Offload:
             call = Call(candidate.module, arguments)
             name = candidate.model, candidate.path, call.kind
         served = self.modules.served[name] if name in self.plan.active else None
-        changes = None if served is None else served.settings.changes(candidate.module)
-        if served is None or changes is None or self.is_stopped or self.trips.has_waited_in_vain:
-            self.has_new_kind |= changes is None and (served is not None or not self.modules.is_known(name))
+        is_changed = served is not None and served.state != state_of(candidate.module, call)
+        if served is None or is_changed or self.is_stopped or self.trips.has_waited_in_vain:
+            self.has_new_kind |= is_changed or not self.modules.is_known(name)
             self.trips.skip(senders=senders, receivers=receivers)
             return (yield arguments)
-        own = Offer(served.digest ^ changes, call.shape, call.num_elems)
+        own = Offer(served.digest, call.shape, call.num_elems)
         if senders:
             calls = self.trips.take(call, candidate.model, senders, own)
         else:
@@ -262,13 +255,12 @@ class Offload:
         return shares
 
     def _costs(self, call: Call, served: Served, edge: Edge) -> RowCosts:
-        admission: Admission = served.admission
         s_per_elem = self.plan.s_per_byte[edge.receiver] * call.num_elems / max(1, call.num_rows)
         compute_s = self.plan.sample_s * served.time_frac * self._num_samples / max(1, call.num_rows)
         return RowCosts(
             compute_s=compute_s or 1e3,
-            in_s=admission.in_bytes * s_per_elem,
-            out_s=admission.out_bytes * s_per_elem,
+            in_s=served.admission.in_bytes * s_per_elem,
+            out_s=served.admission.out_bytes * s_per_elem,
             has_input_gradient=any(each.requires_grad for each in tensors_in(call.leaves)),
         )
 
@@ -282,13 +274,13 @@ class _StandIn:
 
         def forward(*args: Any, **kwargs: Any) -> Any:
             original = self._forward
-            calls = _start(begin, original, (args, kwargs))
+            calls = _uncompiled_call(begin, original, (args, kwargs))
             try:
                 is_done, value = _advance(calls, None)
                 while not is_done:
                     is_done, value = _advance(calls, original(*value[0], **value[1]))
             finally:
-                _close(calls)
+                _uncompiled_call(calls.close)
             return value
 
         from torch._dynamo.eval_frame import skip_code
@@ -319,8 +311,8 @@ class _StandIn:
 
 
 @uncompiled
-def _start(begin: Callable[..., Calls], forward: Callable[..., Any], arguments: Arguments) -> Calls:
-    return begin(forward, arguments)
+def _uncompiled_call(function: Callable[..., Any], *args: Any) -> Any:
+    return function(*args)
 
 
 @uncompiled
@@ -329,11 +321,6 @@ def _advance(calls: Calls, result: object) -> tuple[bool, Any]:
         return False, calls.send(result)
     except StopIteration as end:
         return True, end.value
-
-
-@uncompiled
-def _close(calls: Calls) -> None:
-    calls.close()
 
 
 def _is_checkpointed() -> bool:

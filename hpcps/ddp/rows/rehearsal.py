@@ -7,6 +7,7 @@ batch and its parts, while evaluation mode would hide what a module does only in
 
 from __future__ import annotations
 
+import functools
 import gc
 import random
 import warnings
@@ -15,6 +16,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any
+from unittest.mock import Mock, patch
 
 import numpy as np
 import torch
@@ -22,25 +24,56 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from hpcps.ddp.rows.calls import Arguments
+from hpcps.ddp.rows.settings import OF_TORCH, variables_of
 from hpcps.torch.device.rng import read_random, write_random
 from hpcps.torch.intercept.compiler import count_graphs
 from hpcps.torch.nested import tensors_in
+from hpcps.torch.sharded.fsdp import groups_of
 from hpcps.torch.sharded.model import is_hidden
 
-__all__ = ["Rehearsal", "eagerly"]
+__all__ = ["Rehearsal", "eagerly", "unreduced"]
 
 _DRAWS = {"bernoulli": 1, "exponential": 1, "rand": 0.25, "randn": 0.5, "normal": 0.5, "uniform": 0.25}
 _SEED = 39608
 """The first two draws of Python and of numpy are below 0.1, so the test enters ``if random() < p: mix``."""
 _RATES = ("dropout", "dropout_p")
 """The arguments by which fused attention and recurrent kernels drop values."""
-_OF_TORCH = vars(torch.nn.Module()).keys() - {"_buffers"}
-_SCALARS = (int, float, str, type(None))
 
 
 def eagerly() -> AbstractContextManager[Any]:
     """Return a context in which compiled modules run their Python code. It may begin when it is made."""
     return nullcontext() if count_graphs() is None else torch.compiler.set_stance("force_eager")
+
+
+@contextmanager
+def unreduced(root: Any) -> Iterator[list[torch.nn.Parameter]]:
+    """Allow a backward pass inside the forward pass of an FSDP2 model, and yield its gathered parameters.
+
+    Layers fetch and free their parameters as always. Nothing is reduced, and the script's pass stays open.
+    """
+    from torch.distributed.fsdp._fully_shard._fsdp_common import TrainingState
+
+    def end_backward(group: Any, was_gathered: bool) -> None:
+        group._training_state = TrainingState.POST_BACKWARD
+        if not was_gathered:
+            group.reshard()
+
+    idle = Mock()
+    params = []
+    with ExitStack() as stack:
+        for state in root._get_fsdp_state()._state_ctx.all_states:
+            stack.enter_context(patch.object(state, "_training_state", state._training_state))
+            stack.enter_context(patch.object(state, "_register_root_post_backward_final_callback", idle))
+            for group in groups_of(state):
+                end = functools.partial(end_backward, group, group.is_unsharded)
+                stack.enter_context(patch.multiple(group, _training_state=group._training_state, post_backward=end))
+                stack.enter_context(patch.multiple(group, _record_post_forward=idle, _backward_prefetch=idle))
+                stack.callback(end)  # a layer whose inputs need no gradient is not told
+                params += [each._unsharded_param for each in group.fsdp_params if hasattr(each, "_unsharded_param")]
+        for param in params:
+            stack.callback(setattr, param, "grad", param.grad)  # of the step's earlier micro-batches
+            param.grad = None
+        yield [each for each in params if each.requires_grad]
 
 
 class Rehearsal:
@@ -51,24 +84,25 @@ class Rehearsal:
         forward: its method.
 
     Attributes:
-        aliases: stand in for its trained parameters, and receive their gradients.
+        aliases: by the id of a parameter, the one that stands in for it and receives its gradient.
+        operators: what the calls have computed.
     """
 
     def __init__(self, module: torch.nn.Module, forward: Callable[..., Any]) -> None:
         self.aliases: dict[int, torch.nn.Parameter] = {}
         self._layers = list(module.modules())
         self._forward = forward
-        self._operators = _Operators()
+        self.operators = _Operators()
         self._random = read_random()
         self._containers = [each for layer in self._layers for each in _containers(layer)]
 
     @contextmanager
-    def staged(self, *, has_aliases: bool = False) -> Iterator[None]:
+    def staged(self) -> Iterator[None]:
         """Undo all effects of the calls in this context."""
         with ExitStack() as stack:
             stack.callback(write_random, self._random)
-            stack.callback(self._restore, self.state())
-            stack.callback(self._operators.undo_writes)
+            stack.callback(self._restore, list(map(_contents, self._containers)))
+            stack.callback(self.operators.undo_writes)
             # A cast that is cached without a gradient would cut the parameter off from the script's own graph.
             stack.callback(torch.set_autocast_cache_enabled, torch.is_autocast_cache_enabled())
             torch.set_autocast_cache_enabled(False)
@@ -76,32 +110,30 @@ class Rehearsal:
             stack.enter_context(warnings.catch_warnings())
             warnings.simplefilter("ignore")
             for layer in self._layers:
+                for scope, name in variables_of(type(layer)):  # type: ignore[arg-type]
+                    if isinstance(scope.get(name), int | float):  # a global count
+                        stack.callback(scope.__setitem__, name, scope[name])
                 for name, buffer in layer._buffers.items():
                     layer._buffers[name] = None if buffer is None else buffer.detach().clone()
-                    self._operators.copies |= _storages(layer._buffers[name])
+                    self.operators.copies |= _storages(layer._buffers[name])
                     stack.callback(layer._buffers.__setitem__, name, buffer)
                 for name, param in layer._parameters.items():
-                    if has_aliases and param is not None and param.requires_grad:
-                        layer._parameters[name] = self.aliases.setdefault(id(param), torch.nn.Parameter(param.data))
+                    if id(param) in self.aliases:
+                        layer._parameters[name] = self.aliases[id(param)]
                         stack.callback(layer._parameters.__setitem__, name, param)
-            with self._operators:
+            with self.operators:
                 yield
-
-    @property
-    def dtypes(self) -> set[torch.dtype]:
-        """The types in which values of the rows have been computed."""
-        return self._operators.dtypes
 
     def copy(self, tensor: torch.Tensor) -> torch.Tensor:
         """Return a copy of an input. Whatever is computed from it must not outlive the calls."""
         given = tensor.detach().clone()
-        self._operators.derived |= _storages(given)
-        self._operators.copies |= _storages(given)
+        self.operators.derived |= _storages(given)
+        self.operators.copies |= _storages(given)
         return given
 
     def is_derived(self, tensor: torch.Tensor) -> bool:
         """Return whether a tensor depends on the rows, as a frozen embedding's output does that needs a gradient."""
-        return bool(_storages(tensor) & self._operators.derived)
+        return bool(_storages(tensor) & self.operators.derived)
 
     def call(self, arguments: Arguments) -> Any:
         """Call the module, always with the same states of the generators."""
@@ -113,19 +145,21 @@ class Rehearsal:
     @property
     def has_written(self) -> bool:
         """After `staged`, whether the calls have written to an input, a buffer or a tensor that outlives them."""
-        return self._operators.has_written_copy or bool(self._operators.overwritten)
+        return self.operators.has_written_copy or bool(self.operators.overwritten)
 
-    def state(self) -> list[Any]:
-        """Return a shallow copy of the attributes of the module and its parts."""
-        return [_contents(each) for each in self._containers]
+    def tensors(self) -> list[torch.Tensor]:
+        """Return the tensors among the attributes and buffers of the module and its parts."""
+        values = (each.values() if isinstance(each, dict) else each for each in self._containers)
+        return [tensor for each in values for value in list(each) for tensor in _members(value)]
 
-    def has_state(self, state: list[Any]) -> bool:
-        """Return whether the attributes have the values that `state` has returned."""
-        return _is_equal(self.state(), state)
+    def has_tensors(self, tensors: list[torch.Tensor]) -> bool:
+        """Return whether those have the values that `tensors` has returned. A call may compute a weight anew."""
+        found = self.tensors()
+        return len(found) == len(tensors) and all(a is b or a.equal(b) for a, b in zip(found, tensors, strict=True))
 
     def take_leftovers(self) -> bool:
         """After `staged`, return whether the script still holds values of the rows, and take them out of its lists."""
-        derived: set[Any] = self._operators.derived
+        derived: set[Any] = self.operators.derived
         if all(each.expired() for each in derived):
             return False
         gc.collect()
@@ -220,10 +254,10 @@ def _members(item: Any) -> list[torch.Tensor]:
 
 
 def _containers(layer: torch.nn.Module) -> Iterator[Any]:
-    """Yield a module's dict of attributes, and the lists, dicts and plain objects among them."""
-    yield vars(layer)
+    """Yield a module's dicts of attributes and buffers, and the lists, dicts and plain objects among them."""
+    yield from (vars(layer), layer._buffers)
     for name, value in vars(layer).items():
-        if name in _OF_TORCH or isinstance(value, torch.Tensor) or callable(value):
+        if name in OF_TORCH or isinstance(value, torch.Tensor) or callable(value):
             continue
         if isinstance(value, list | deque | dict):
             yield value
@@ -233,16 +267,3 @@ def _containers(layer: torch.nn.Module) -> Iterator[Any]:
 
 def _contents(container: Any) -> dict[Any, Any] | list[Any]:
     return dict(container) if isinstance(container, dict) else list(container)
-
-
-def _is_equal(one: Any, other: Any) -> bool:
-    """Compare by value. Objects of other classes, such as handles that each call makes anew, count as equal."""
-    if one is other:
-        return True
-    if isinstance(one, dict) and isinstance(other, dict):
-        return one.keys() == other.keys() and all(_is_equal(one[name], other[name]) for name in one)
-    if isinstance(one, list | tuple | deque) and type(one) is type(other):
-        return len(one) == len(other) and all(map(_is_equal, one, other))
-    if torch.is_tensor(one) and torch.is_tensor(other):
-        return one.shape == other.shape and torch.equal(one, other)
-    return type(one) is type(other) and (not isinstance(one, _SCALARS) or one == other)

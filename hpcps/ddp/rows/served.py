@@ -3,14 +3,18 @@
 In that pass every module with parameters is tested when the script calls it, from the outside in, until one is
 admitted. Afterwards all workers run the first one's rows through each admitted module. That shows a module which
 computes with something that differs between the ranks.
+
+A call is served only with the settings and the numbers that its test has seen. So if a served module fails a later test
+with the same ones, something else has switched it, and the steps since then are wrong: the job ends.
 """
 
 from __future__ import annotations
 
+import math
 import time
 import zlib
+from collections import Counter
 from collections.abc import Callable, Collection
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any, TypeAlias
 
@@ -18,21 +22,38 @@ import msgspec
 import torch
 
 from hpcps.ddp.mail import Mail
-from hpcps.ddp.rows.admission import RETURNS_LOSS, Admission, admit, are_close
-from hpcps.ddp.rows.calls import Arguments, Call, Refusal, Settings, leaves_of
+from hpcps.ddp.rows.admission import ELSEWHERE, Admission, admit, is_large, relative_error
+from hpcps.ddp.rows.calls import Arguments, Call, Refusal, as_bytes
+from hpcps.ddp.rows.settings import Settings, changes, settings_of
 from hpcps.ddp.rows.trips import Calls
+from hpcps.errors import DataError
 from hpcps.torch.device.devices import accelerator
 from hpcps.worker.context import WorkerContext
 
-__all__ = ["Candidate", "Name", "Served", "ServedModules"]
+__all__ = ["Candidate", "Name", "Served", "ServedModules", "state_of"]
 
 Name: TypeAlias = tuple[int, str, int]
 """The number of a model, the path of one of its modules, and `Call.kind`."""
 
 _MAX_KINDS = 8
 """Kinds of calls that are tested per module. A call may have a new one each time, as with a list of file names."""
+_MAX_CHANGES = 2
+"""Consecutive tests for which a module's state may have changed. After more, its parts are served instead."""
 _ACROSS_DEVICES = 4
 """Other devices round differently by so much more than other batch sizes do."""
+
+
+State: TypeAlias = tuple[Settings, list[int | float]]
+"""What a call depends on besides its kind and its tensors: its module's settings, and the numbers among its arguments.
+It may differ between the workers.
+"""
+_Notes: TypeAlias = tuple[list[tuple[Name, float]], list[tuple[bool, Name, str]], list[Name]]
+"""A worker's admitted calls with their parts of a pass, its refusals, and the served calls with a new `State`."""
+
+
+def state_of(module: torch.nn.Module, call: Call) -> State:
+    """Return the state of a call that is about to run."""
+    return settings_of(module), [each for each in call.leaves if not torch.is_tensor(each)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +67,7 @@ class Candidate:
         device: the model's.
         group: the model's process group.
         reduced: the ids of the parameters whose gradients are averaged; None for a model with sharded parameters.
+        root: the model itself; None for that.
     """
 
     model: int
@@ -54,6 +76,7 @@ class Candidate:
     device: torch.device
     group: Any
     reduced: Collection[int] | None
+    root: torch.nn.Module | None = None
 
     def __str__(self) -> str:
         return f"{self.path} ({type(self.module).__name__})" if self.path else type(self.module).__name__
@@ -66,15 +89,15 @@ class Served:
     Args:
         title: its module, for the user.
         admission: this worker's.
-        settings: those with which the workers have compared it.
+        state: the one with which this worker has tested it.
         params: the ids of its module's parameters.
-        digest: of its `Name`.
+        digest: workers with the same one have been compared in their states.
         time_frac: the part of a forward pass of its model that one call takes, and ``total_frac`` that of all calls.
     """
 
     title: str
     admission: Admission
-    settings: Settings
+    state: State
     params: frozenset[int]
     digest: int
     time_frac: float
@@ -88,7 +111,7 @@ class ServedModules:
         served: what the workers have agreed on.
         refused: why other calls are not served, from the outside in.
         private: the ids of parameters whose local gradient the script asks for.
-        has_news: it has tested a module since the last agreement.
+        pass_s: by model, the times of the passes that it has examined since the last agreement, without their tests.
         is_testing: a test is calling a module.
         test_s: the time of all tests so far.
     """
@@ -97,15 +120,16 @@ class ServedModules:
         self.served: dict[Name, Served] = {}
         self.refused: dict[Name, str] = {}
         self.private: set[int] = set()
-        self.has_news = False
+        self.pass_s: dict[int, list[float]] = {}
         self.is_testing = False
         self.test_s = 0.0
         self._worker = worker
         self._mail = mail
         self._admitted: dict[Name, tuple[Candidate, Admission]] = {}
         self._tested: set[Name] = set()
-        self._with_loss: set[Name] = set()
-        self._pass_s: dict[int, list[float]] = {}
+        self._refusals: dict[Name, tuple[bool, Name, str]] = {}
+        self._states: dict[Name, tuple[State, int]] = {}
+        """That of a call's latest test, and the number of consecutive tests for which it had changed."""
 
     def is_known(self, name: Name) -> bool:
         """Return whether a call needs no further test."""
@@ -116,35 +140,31 @@ class ServedModules:
         try:
             call = Call(candidate.module, arguments)
         except Refusal as refusal:
-            self._refuse((candidate.model, candidate.path, 0), candidate, str(refusal))
+            self._refuse((candidate.model, candidate.path, 0), candidate, refusal)
             return None
         name = candidate.model, candidate.path, call.kind
         is_sharded = candidate.reduced is None
         if name in self.served and call.num_rows <= self.served[name].admission.least and not is_sharded:
             return self.served[name].admission  # the short last batch of an epoch shows nothing
+        state = state_of(candidate.module, call)
         # The kinds may differ between the workers, and those of a sharded model must make the same tests.
         tested = (*name[:2], 0) if is_sharded else name
         if tested not in self._tested and (is_sharded or name in self.served or self._num_kinds(name) < _MAX_KINDS):
             self._tested.add(tested)
-            self.has_news = self.is_testing = True
+            before, num_changes = self._states.get(name, (state, 0))
+            self._states[name] = state, 0 if state == before else num_changes + 1
+            self.is_testing = True
             began_s = self.now_s(candidate.device)
             try:
                 with self._worker.metrics.waiting():
-                    self._admitted[name] = candidate, self._admit(candidate, forward, call)
+                    self._admitted[name] = candidate, self._admit(name, candidate, forward, call)
             except Refusal as refusal:
-                self._refuse(name, candidate, str(refusal))
+                self._refuse(name, candidate, refusal)
             finally:
                 self.is_testing = False
                 self.test_s += self.now_s(candidate.device) - began_s
-        return self._admitted[name][1] if name in self._admitted else None
-
-    def observed(self, candidate: Candidate, arguments: Arguments) -> Calls:
-        """Make a call inside the test of an outer module. One that returns a loss then needs no test of its own."""
-        result = yield arguments
-        with suppress(Refusal):
-            if any(torch.is_tensor(each) and not each.dim() for each in leaves_of(result)):
-                self._with_loss.add((candidate.model, candidate.path, Call(candidate.module, arguments).kind))
-        return result
+        is_admitted = name in self._admitted and (is_sharded or state == self._states[name][0])
+        return self._admitted[name][1] if is_admitted else None
 
     def timed(self, candidate: Candidate, admission: Admission, arguments: Arguments) -> Calls:
         """Make the script's call of an admitted module, in the pass that examines it."""
@@ -154,50 +174,43 @@ class ServedModules:
         admission.num_calls += 1
         return result
 
-    def add_pass(self, model: int, seconds: float) -> None:
-        """Record the time of an examined forward pass, without its tests."""
-        self._pass_s.setdefault(model, []).append(seconds)
-        self.has_news = True
+    def agree(self, *, has_moved: bool) -> None:
+        """Serve what all workers have admitted. Collective over the workers.
 
-    def agree(self) -> list[str]:
-        """Serve what all workers have admitted; return the modules that are no longer. Collective over the workers."""
-        client = self._worker.client
-        seconds = {name: each.seconds for name, (_, each) in self._admitted.items()}
-        totals = {}
-        for model, passes_s in self._pass_s.items():
-            served_s = sum(each for name, each in seconds.items() if name[0] == model)
-            totals[model] = self._worker.metrics.device.timed_pass_s(sum(passes_s), served_s)
-        own = [(name, each / (totals[name[0]] or 1)) for name, each in seconds.items()]
-        found = client.gather_bytes(msgspec.json.encode([own, list(self.refused)]), "the other workers' modules")
-        notes = [msgspec.json.decode(each, type=tuple[list[tuple[Name, float]], list[Name]]) for each in found]
-        fracs = [dict(admitted) for admitted, _ in notes]
-        common = [name for name in fracs[0] if all(name in each for each in fracs)]
-        matches = [self._matches_first(number, name) for number, name in enumerate(common)]
-        verdicts = client.gather([*matches, True], "the other workers' modules").min(axis=0)
-        before = dict(self.served)
-        for name, (candidate, admission) in self._admitted.items():
-            if name in common and verdicts[common.index(name)]:
-                frac = min(1.0, sum(each[name] for each in fracs) / len(fracs))
-                digest = zlib.crc32(repr(name).encode())
-                params = frozenset(map(id, candidate.module.parameters()))
-                call_frac = frac * len(self._pass_s[name[0]]) / max(1, admission.num_calls)
-                facts = replace(admission, rows=[], replay=list)  # the script may free its model
-                self.served[name] = Served(
-                    str(candidate), facts, Settings(candidate.module), params, digest, call_frac, frac
+        Raises:
+            DataError: a served module has failed its test in the same state, and some worker ``has_moved`` rows.
+        """
+        admitted, refused, changed = zip(*self._gather_notes(), strict=True)
+        fracs = list(map(dict, admitted))
+        has_groups = len(self._worker.client.grouping.groups) > 1
+        before = list(self.served)
+        unchanged = set(before).difference(*changed)
+        refusals = sorted((each for own in refused for each in own), key=lambda each: ELSEWHERE not in each[2])
+        # In one batch, rounding may flip a choice such as an expert's, so all workers' batches must show a failure.
+        num_certain = Counter(name for is_certain, name, _ in refusals if is_certain)
+        self.refused.update((name, reason) for _, name, reason in refusals)
+        for name in (name for name in fracs[0] if all(name in each for each in fracs)):
+            candidate, admission = self._admitted[name]
+            try:
+                # A sharded layer cannot run outside its model's pass. Groups must send parameters, so only once.
+                if candidate.reduced is not None and not (has_groups and name in unchanged):
+                    self._compare_workers(candidate, admission, differing=candidate.reduced if has_groups else ())
+                self._serve(name, frac=min(1.0, sum(each[name] for each in fracs) / len(fracs)))
+            except Refusal as refusal:
+                self._refuse(name, candidate, refusal)
+                num_certain[name] = refusal.is_certain * len(fracs)
+        self.served = {name: each for name, each in self.served.items() if name not in self.refused}
+        self._admitted, self._refusals, self.pass_s, self._tested = {}, {}, {}, set()
+        for name in (name for name in before if name in self.refused):
+            if not (has_moved and name in unchanged):
+                self._worker.notices.say(f"rows no longer move, because {self.refused[name]}")
+            elif num_certain[name] < len(fracs):
+                self._worker.notices.warn(f"rows no longer move; a test could not rule out that {self.refused[name]}")
+            else:
+                raise DataError(
+                    f"cannot continue: {self.refused[name]} now, and other workers have computed its rows; resume from"
+                    " before that began, and switch it on by an attribute of the module or pass --heterogeneous off"
                 )
-                self.refused.pop(name, None)
-            elif name in common:
-                self._refuse(name, candidate, "gives other outputs on other workers for the same rows")
-        for name in {name for _, refused in notes for name in refused} | self.refused.keys():
-            if name not in common or name in self.refused:
-                self.served.pop(name, None)
-                self.refused.setdefault(name, f"{name[1] or 'the model'} is refused on another worker")
-        self._admitted = {}
-        self._tested = set()
-        self._with_loss = set()
-        self._pass_s = {}
-        self.has_news = False
-        return [self.refused[name] for name in before if name not in self.served]
 
     @staticmethod
     def now_s(device: torch.device) -> float:
@@ -206,45 +219,88 @@ class ServedModules:
             accelerator(device).current_stream(device).synchronize()
         return time.monotonic()
 
-    def _admit(self, candidate: Candidate, forward: Callable[..., Any], call: Call) -> Admission:
-        layers = list(candidate.module.modules())
+    def _gather_notes(self) -> list[_Notes]:
+        seconds = {name: each.seconds for name, (_, each) in self._admitted.items()}
+        totals = {}
+        for model, passes_s in self.pass_s.items():
+            served_s = sum(each for name, each in seconds.items() if name[0] == model)
+            totals[model] = self._worker.metrics.device.timed_pass_s(sum(passes_s), served_s)
+        fracs = [(name, each / (totals[name[0]] or 1)) for name, each in seconds.items()]
+        changed = [name for name, each in self.served.items() if each.state != self._states[name][0]]
+        own = fracs, list(self._refusals.values()), changed
+        found = self._worker.client.gather_bytes(msgspec.json.encode(own), "the other workers' modules")
+        return [msgspec.json.decode(each, type=_Notes) for each in found]
+
+    def _serve(self, name: Name, *, frac: float) -> None:
+        candidate, admission = self._admitted[name]
+        state = self._states[name][0]
+        # The workers were compared after the pass, so what a script sets only for the pass must be the same on all.
+        digest = zlib.crc32(repr((name, changes(settings_of(candidate.module), state[0]))).encode())
+        params = frozenset(map(id, candidate.module.parameters()))
+        call_frac = frac * len(self.pass_s[name[0]]) / max(1, admission.num_calls)
+        facts = replace(admission, rows=[], replay=lambda *_: [])  # the script may free its model
+        self.served[name] = Served(str(candidate), facts, state, params, digest, call_frac, frac)
+        self.refused.pop(name, None)
+
+    def _admit(self, name: Name, candidate: Candidate, forward: Callable[..., Any], call: Call) -> Admission:
+        reason = self._objection(name, candidate)
+        is_sharded = candidate.reduced is None
+        if not (self._holds_on_all(not reason) if is_sharded else not reason):
+            raise Refusal(reason or ELSEWHERE)
+        sharded = (candidate.root or candidate.module, self._holds_on_all) if is_sharded else None
+        admission = admit(candidate.module, forward, call, group=candidate.group, sharded=sharded)
+        # Calls of different kinds are not served, and could not take each other's rows.
+        if is_sharded and len(set(self._gather(call.kind))) == 1:
+            self._compare_workers(candidate, admission, differing=())
+        return admission
+
+    def _objection(self, name: Name, candidate: Candidate) -> str:
         params = [each for each in candidate.module.parameters() if each.requires_grad]
         if candidate.reduced is not None and any(id(each) not in candidate.reduced for each in params):
-            raise Refusal("has a parameter that each rank trains by itself")
+            return "has a parameter that each rank trains by itself"
         if any(each._backward_hooks or id(each) in self.private for each in params):
-            raise Refusal("has a parameter whose local gradient the script reads, by a hook or torch.autograd.grad")
-        if any(layer._backward_hooks or layer._backward_pre_hooks for layer in layers[1:]):
-            raise Refusal("has a layer with a backward hook")
-        agree = self._holds_on_all if candidate.reduced is None else None
-        if agree is None and (candidate.model, candidate.path, call.kind) in self._with_loss:
-            raise Refusal(RETURNS_LOSS)
-        return admit(candidate.module, forward, call, group=candidate.group, agree=agree)
+            return "has a parameter whose local gradient the script reads, by a hook or torch.autograd.grad"
+        if any(layer._backward_hooks or layer._backward_pre_hooks for layer in list(candidate.module.modules())[1:]):
+            return "has a layer with a backward hook"
+        return "has settings that keep changing" if self._states[name][1] > _MAX_CHANGES else ""
+
+    def _gather(self, value: float) -> Any:
+        return self._worker.client.gather([value], "the other workers to test a module")[:, 0]
 
     def _holds_on_all(self, holds: bool) -> bool:
-        return bool(self._worker.client.gather([holds], "the other workers to test a module").all())
+        return bool(self._gather(holds).all())
 
-    def _matches_first(self, number: int, name: Name) -> bool:
-        """Return whether a module gives the first worker's outputs for its rows. Collective over the workers."""
-        candidate, admission = self._admitted[name]
-        # A sharded layer cannot run outside its model's pass, and the parameters of groups differ on purpose.
-        if candidate.reduced is None or len(self._worker.client.grouping.groups) > 1:
-            return True
-        key = -1, number, "probe"
+    def _compare_workers(self, candidate: Candidate, admission: Admission, *, differing: Collection[int]) -> None:
+        """Refuse a module unless all workers get the first one's outputs for its rows. Collective over the workers.
+
+        All use the first one's values of the parameters with the ids ``differing``.
+        """
+        key = -1, 0, "probe"
         rows = self._mail.broadcast(key, admission.rows)
-        self.is_testing = True
+        values = {}
+        for param in candidate.module.parameters():
+            if id(param) in differing:
+                data = as_bytes(param)
+                self._worker.client.broadcast(data)
+                values[param] = torch.from_numpy(data).view(param.dtype).view(param.shape)
+        was_testing, self.is_testing = self.is_testing, True
         try:
-            outputs = admission.replay(_like(rows, admission.rows))
+            params = {id(own): torch.nn.Parameter(each.to(own.device)) for own, each in values.items()}
+            outputs = admission.replay(_like(rows, admission.rows), params)
         except Exception:  # the code is the script's, and may need what its caller has prepared
             outputs = []
         finally:
-            self.is_testing = False
-        tolerance, *expected = self._mail.broadcast(key, [admission.tolerance, *outputs])
-        if not outputs or len(expected) != len(outputs):
-            return False
-        return are_close(outputs, _like(expected, outputs), _ACROSS_DEVICES * max(tolerance, admission.tolerance))
+            self.is_testing = was_testing
+        expected = self._mail.broadcast(key, outputs)
+        is_complete = outputs and len(expected) == len(outputs)
+        error = self._gather(relative_error(outputs, _like(expected, outputs)) if is_complete else math.nan).max()
+        tolerance = _ACROSS_DEVICES * self._gather(admission.tolerance).max()
+        if not error <= tolerance:
+            raise Refusal("gives other outputs on other workers for the same rows", is_large(error, tolerance))
 
-    def _refuse(self, name: Name, candidate: Candidate, reason: str) -> None:
-        self.refused[name] = f"{candidate} {reason}"
+    def _refuse(self, name: Name, candidate: Candidate, refusal: Refusal) -> None:
+        self.refused[name] = f"{candidate} {refusal}"
+        self._refusals[name] = refusal.is_certain, name, self.refused[name]
 
     def _num_kinds(self, name: Name) -> int:
         return sum(each[:2] == name[:2] for each in {*self.served, *self.refused, *self._admitted} - {name})

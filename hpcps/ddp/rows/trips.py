@@ -14,10 +14,11 @@ and a receiver includes all rows that were not dropped, also if its own loss doe
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Generator, Iterable, Sequence
+from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple, TypeAlias
 
+import numpy as np
 import torch
 from torch._C._autograd import _get_sequence_nr
 
@@ -25,7 +26,7 @@ from hpcps.ddp.mail import Key, Mail
 from hpcps.ddp.rows.calls import Arguments, Call, Leaves, has_rows, leaves_of, rows_of, with_leaves
 from hpcps.torch.intercept.autograd import graph_nodes
 
-__all__ = ["Calls", "Offer", "Share", "Trips"]
+__all__ = ["Calls", "Offer", "Share", "Trips", "pooled"]
 
 Calls: TypeAlias = Generator[Arguments, Any, Any]
 """Yields the arguments of each call of the module, is sent its result, and returns the result for the script."""
@@ -88,7 +89,7 @@ class Trips:
     def __init__(self, mail: Mail) -> None:
         self.patience_s = 0.0
         self.has_waited_in_vain = False
-        self._gained = [0.0, 0.0]
+        self._gained = np.zeros(2)
         self._mail = mail
         self._step = 0
         self._num_calls = 0
@@ -97,15 +98,10 @@ class Trips:
         self._taken: dict[_Route, tuple[object, torch.Tensor]] = {}
         """The same for the outputs that it has returned, with a scalar from which a backward pass reaches them."""
 
-    @property
-    def is_open(self) -> bool:
-        """Whether rows have moved that no backward pass has reached."""
-        return bool(self._given or self._taken)
-
     def take_gained(self) -> tuple[float, float]:
         """Return the samples and input elements that it has taken over since the last call, less those given away."""
-        samples, elems = self._gained
-        self._gained = [0.0, 0.0]
+        samples, elems = self._gained.tolist()
+        self._gained[:] = 0
         return samples, elems
 
     def skip(self, *, senders: Sequence[int], receivers: Sequence[int]) -> None:
@@ -150,11 +146,8 @@ class Trips:
                 if node is not None:
                     self._given[route] = model, weakref.ref(node)
             if is_whole:
-                self._count(shares.values(), -1)
-                columns = zip(outputs, *parts, strict=True)
-                return with_leaves(
-                    result, [torch.cat(each) if torch.is_tensor(each[0]) else each[0] for each in columns]
-                )
+                self._gained -= np.sum([(each.samples, each.elems) for each in shares.values()], axis=0)
+                return with_leaves(result, pooled([outputs, *parts]))
             for route in (each.about("outputs") for each in routes):  # the others must not wait for these gradients
                 if self._given.pop(route, None):
                     route.back.send(_NOTHING)
@@ -178,7 +171,8 @@ class Trips:
 
     def reaches_any(self, roots: Sequence[torch.Tensor]) -> bool:
         """Return whether some tensors depend on rows that have travelled."""
-        return any(isinstance(getattr(node, "route", None), _Route) for node in graph_nodes(_nodes(roots)))
+        nodes = graph_nodes(each.grad_fn for each in roots)
+        return any(isinstance(getattr(node, "route", None), _Route) for node in nodes)
 
     def before_backward(
         self, losses: Sequence[torch.Tensor], syncing: dict[object, object], peers: Sequence[int]
@@ -191,8 +185,10 @@ class Trips:
             peers: the workers that this one gives rows to, or takes rows from.
         """
         unreached = {*self._given, *self._taken}
+        if not (peers or unreached):
+            return []
         marks = set(syncing)
-        for node in graph_nodes(_nodes(losses)):
+        for node in graph_nodes(each.grad_fn for each in losses):
             unreached.discard(getattr(node, "route", None))
             if marks:
                 marks.difference_update(node.metadata)
@@ -234,15 +230,15 @@ class Trips:
         joined = [route for route, share in shares.items() if share.is_joined]
         began = _get_sequence_nr()
         result = yield call.arguments(call.join([own, *(arrived[route] for route in joined)]))
-        pooled = leaves_of(result)
-        if not has_rows(pooled, call.num_rows + sum(shares[route].num_rows for route in joined)):
+        found = leaves_of(result)
+        if not has_rows(found, call.num_rows + sum(shares[route].num_rows for route in joined)):
             return (yield call.arguments(call.leaves)) if joined else result
-        outputs = rows_of(pooled, 0, call.num_rows) if joined else pooled
+        outputs = rows_of(found, 0, call.num_rows) if joined else found
         start = call.num_rows
         for route in [*joined, *(each for each in shares if each not in joined)]:
             share = shares[route]
             if share.is_joined:
-                theirs = rows_of(pooled, start, share.num_rows)
+                theirs = rows_of(found, start, share.num_rows)
                 start += share.num_rows
             else:
                 rows = arrived.get(route) or _placed(route.about("rows").receive(), places)
@@ -251,7 +247,7 @@ class Trips:
                 _interleave(theirs, first, began)
             unanswered.discard(route)
             outputs, root = _send(route.about("outputs"), outputs, theirs)
-            self._count([share], 1)
+            self._gained += share.samples, share.elems
             if root.requires_grad:
                 self._taken[route.about("outputs")] = model, root
         return with_leaves(result, outputs)
@@ -281,10 +277,10 @@ class Trips:
     def _has_closed(self, peer: int) -> bool:
         return self._mail.peek(peer, (self._step, 0, _CLOSE)) is not None
 
-    def _count(self, shares: Iterable[Share], sign: int) -> None:
-        for share in shares:
-            self._gained[0] += sign * share.samples
-            self._gained[1] += sign * share.elems
+
+def pooled(results: Sequence[Leaves]) -> Leaves:
+    """Return the rows of several results as one."""
+    return [torch.cat(column) if torch.is_tensor(column[0]) else column[0] for column in zip(*results, strict=True)]
 
 
 class _Send(torch.autograd.Function):
@@ -376,10 +372,6 @@ def _placed(leaves: Leaves, places: Sequence[_Place | None]) -> Leaves:
 
 def _trailing(leaves: Leaves) -> list[object]:
     return [each.shape[1:] if torch.is_tensor(each) else None for each in leaves]
-
-
-def _nodes(tensors: Sequence[torch.Tensor]) -> list[Any]:
-    return [each.grad_fn for each in tensors]
 
 
 def _interleave(outputs: Leaves, first: int, own_first: int) -> None:

@@ -16,7 +16,7 @@ from hpcps.torch.intercept.autograd import uncompiled
 from hpcps.torch.intercept.imports import when_imported
 from hpcps.torch.sharded.model import ShardedModel, ShardedWatcher, hide_methods
 
-__all__ = ["watch_fsdp"]
+__all__ = ["groups_of", "watch_fsdp"]
 
 _GROUP_WAITS = ("unshard", "wait_for_unshard", "post_backward")
 _STATE_WAITS = ("_root_post_backward_final_callback",)
@@ -30,7 +30,7 @@ class _FsdpModel(ShardedModel):
 
     def __init__(self, states: list[Any]) -> None:
         super().__init__(states[0]._modules[0], states[0]._device)
-        self._groups = [group for state in states for group in _groups_of(state)]
+        self._groups = [group for state in states for group in groups_of(state)]
         self._params = [param for group in self._groups for param in group.fsdp_params]
 
     @property
@@ -116,7 +116,7 @@ def _model_of(state: Any) -> _FsdpModel:
     return model
 
 
-def _groups_of(state: Any) -> list[Any]:
-    """Older versions of torch have at most one."""
+def groups_of(state: Any) -> list[Any]:
+    """Return the groups of parameters of a sharded module. Older versions of torch have at most one."""
     groups = state._fsdp_param_groups if hasattr(state, "_fsdp_param_groups") else [state._fsdp_param_group]
     return [each for each in groups if each is not None]

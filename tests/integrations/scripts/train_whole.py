@@ -71,6 +71,26 @@ def with_attribute(trainer):
     after_forward(trainer, lambda model, outputs: setattr(model, "attribute", outputs.logits.detach()))
 
 
+def with_number(trainer):
+    """A warm-up by a count of the model's calls."""
+
+    def warm_up(model, outputs):
+        model.number += 1
+        outputs["loss"] = outputs.loss * min(1, model.number / 30)
+
+    trainer.model.number = 0
+    after_forward(trainer, warm_up)
+
+
+def with_size(trainer):
+    """The model notes a size of its batch, which first differs between micro-batches after work has moved."""
+
+    def note(model, outputs):
+        model.size = outputs.logits.size(int(trainer.state.global_step > 3 and outputs.logits[0, 0, 0] > 0))
+
+    after_forward(trainer, note)
+
+
 def with_parameter(trainer):
     trainer.model.parameter = torch.nn.Parameter(torch.zeros(()), requires_grad=False)
     after_forward(trainer, lambda model, _: model.parameter.data.add_(1))
@@ -145,6 +165,8 @@ with_trainer("resumed", resume="trainer/checkpoint-3")
 with_trainer("not_finite", change=with_infinite_losses)
 with_trainer("declared", Halving, micro_batches=True)
 with_trainer("refused", micro_batches=False)
+with_trainer("with_number", change=with_number)
+with_trainer("with_size", change=with_size)
 with_trainer("logging", Logging)
 with_trainer("whitening", Whitening, micro_batches=True)
 with_trainer("loss_function", compute_loss_func=squares)

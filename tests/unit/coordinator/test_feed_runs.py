@@ -8,7 +8,7 @@ import pytest
 from ranks import run_ranks
 
 from hpcps.core.config import RunConfig
-from hpcps.ddp.balancing.assignment_client import AssignmentClient, LoaderSize
+from hpcps.ddp.balancing.timing import AssignmentClient, LoaderSize
 from hpcps.runtime.job import Job
 
 

@@ -83,11 +83,12 @@ def test_parameters_buffers_gradients_and_generators_are_unchanged(name, has_gra
     make, reason = CASES[name]
     model = make_model(make())
     x = torch.randn(20, NUM_FEATURES, dtype=torch.float64)
-    for param in model.parameters() if has_gradients else ():
-        param.grad = torch.randn_like(param)
+    if has_gradients:
+        for param in model.parameters():
+            param.grad = torch.randn_like(param)
     group = _rank(torch.distributed.HashStore(), 0, 1).group
     before = state_of(model, x)
     with pytest.raises(Refusal, match=reason) if reason else contextlib.nullcontext():
         admission = admit(model, model.forward, Call(model, ((x,), {})), group=group)
-        admission.replay(admission.rows)
+        admission.replay(admission.rows, {})
     assert state_of(model, x) == before

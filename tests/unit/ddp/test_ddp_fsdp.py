@@ -294,3 +294,26 @@ def test_a_model_that_the_script_drops_is_freed():
     results = with_hpcps(on_threads(script)).results
     gc.collect()
     assert [model() for model, _ in results] == [None, None]
+
+
+def with_first_block(change):
+    """Return a script whose first block passes its outputs through ``change(rank, values)``."""
+
+    def script(rank):
+        def body(step):
+            step.model.blocks[0][1].forward = lambda values: change(rank, values.tanh())
+            mean_loss(step)
+
+        return train(rank, body=body)
+
+    return script
+
+
+def test_a_block_that_depends_on_its_rank_is_not_served():
+    run = run_both(with_first_block(lambda rank, values: values * (1 + rank.index)))
+    assert "rows of first (Linear)" in run.notes and "Net gives other outputs on other workers" in run.notes
+
+
+def test_a_block_that_combines_rows_only_in_its_gradient_is_not_served():
+    run = run_both(with_first_block(lambda _, values: values - (values.mean(0) - values.mean(0).detach())))
+    assert "rows of first (Linear)" in run.notes and "Net combines the rows of a batch in its gradient" in run.notes

@@ -408,3 +408,28 @@ def test_a_model_that_keeps_its_own_reduction_stays_one_group():
     found = run(script)
     assert groupings(found) == []
     assert "hybrid mode runs as one group, like sync mode: the model has static_graph=True" in found.warnings
+
+
+class Scaled(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.factor = 1
+
+    def forward(self, values):
+        return values * self.factor
+
+
+@pytest.mark.parametrize("by_rank", [False, True])
+def test_groups_with_other_parameters_serve_a_module_unless_it_depends_on_its_rank(by_rank):
+    def script(rank):
+        def switch(rank, model, number):
+            if number == 9:
+                model.module[1].factor = 2 + by_rank * rank.index
+
+        train(rank, module=make_model(Scaled()), after_step=switch)
+        return {each.title for each in rank.session._offload.modules.served.values()}
+
+    found = run(script, local_steps=64)
+    assert groupings(found) == [[2, 2]] and (by_rank or found.ranks[0].sizes[-1] > 8)
+    assert found.results[0] == (set() if by_rank else {"Sequential"})
+    assert ("Sequential gives other outputs on other workers" in found.warnings) == by_rank

@@ -15,7 +15,7 @@ from micro_scripts import NUM_ACCUMULATED, NUM_STEPS, compare, plain, stream, tr
 from torch.nn.functional import cross_entropy
 
 from hpcps.ddp.micro import assignment
-from hpcps.ddp.micro.own_loop import run_step
+from hpcps.ddp.micro.steps import run_step
 from hpcps.errors import DataError
 
 
