@@ -18,7 +18,7 @@ BUDGETS = {
     "compression": 369,
     "coordinator": 2014,
     "core": 2089,
-    "ddp": 4317,
+    "ddp": 4313,
     "demo": 143,
     "embedding": 3065,
     "exchange": 812,

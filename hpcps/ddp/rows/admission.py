@@ -27,7 +27,7 @@ from hpcps.ddp.rows.trips import pooled
 from hpcps.torch.intercept.autograd import graph_nodes
 from hpcps.torch.intercept.wait_patches import num_collectives
 
-__all__ = ["ELSEWHERE", "RETURNS_LOSS", "Admission", "admit", "is_large", "leaves_values", "relative_error"]
+__all__ = ["ELSEWHERE", "RETURNS_LOSS", "Admission", "admit", "leaves_values", "relative_error"]
 
 _MIN_NORMALIZED_ROWS = 16
 """With fewer rows in a call, BatchNorm's statistics are noisy enough to give a worse model."""
@@ -130,11 +130,6 @@ def relative_error(ours: Leaves, theirs: Leaves) -> float:
     return float(np.max([_error(one, other) for one, other in zip(ours, theirs, strict=True)]))
 
 
-def is_large(error: float, tolerance: float) -> bool:
-    """Return whether half of the digits that should agree do not. Rounding exceeds a tolerance now and then."""
-    return bool(error > math.sqrt(tolerance))
-
-
 def _error(one: Any, other: Any) -> float:
     """Infinite values, as of a mask, must be the same."""
     if not torch.is_tensor(one):
@@ -173,7 +168,8 @@ class _Test:
 
     def _require_close(self, ours: Leaves, theirs: Leaves, tolerance: float, reason: str = _MIXES) -> None:
         error = relative_error(ours, theirs)
-        self.require(error <= tolerance, reason, is_large(error, tolerance))
+        # Rounding exceeds a tolerance now and then, but not by half of the digits that should agree.
+        self.require(error <= tolerance, reason, is_certain=error > math.sqrt(tolerance))
 
     def run(self) -> Admission:
         call = self._call

@@ -22,7 +22,7 @@ import msgspec
 import torch
 
 from hpcps.ddp.mail import Mail
-from hpcps.ddp.rows.admission import ELSEWHERE, Admission, admit, is_large, relative_error
+from hpcps.ddp.rows.admission import ELSEWHERE, Admission, admit, relative_error
 from hpcps.ddp.rows.calls import Arguments, Call, Refusal, as_bytes
 from hpcps.ddp.rows.settings import Settings, changes, settings_of
 from hpcps.ddp.rows.trips import Calls
@@ -198,7 +198,6 @@ class ServedModules:
                 self._serve(name, frac=min(1.0, sum(each[name] for each in fracs) / len(fracs)))
             except Refusal as refusal:
                 self._refuse(name, candidate, refusal)
-                num_certain[name] = refusal.is_certain * len(fracs)
         self.served = {name: each for name, each in self.served.items() if name not in self.refused}
         self._admitted, self._refusals, self.pass_s, self._tested = {}, {}, {}, set()
         for name in (name for name in before if name in self.refused):
@@ -294,9 +293,9 @@ class ServedModules:
         expected = self._mail.broadcast(key, outputs)
         is_complete = outputs and len(expected) == len(outputs)
         error = self._gather(relative_error(outputs, _like(expected, outputs)) if is_complete else math.nan).max()
-        tolerance = _ACROSS_DEVICES * self._gather(admission.tolerance).max()
-        if not error <= tolerance:
-            raise Refusal("gives other outputs on other workers for the same rows", is_large(error, tolerance))
+        if not error <= _ACROSS_DEVICES * self._gather(admission.tolerance).max():
+            # Never certain: in these few rows, another device or a worker's own generator may flip a choice.
+            raise Refusal("gives other outputs on other workers for the same rows")
 
     def _refuse(self, name: Name, candidate: Candidate, refusal: Refusal) -> None:
         self.refused[name] = f"{candidate} {refusal}"

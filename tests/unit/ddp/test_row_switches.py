@@ -179,3 +179,17 @@ def test_a_later_test_that_cannot_decide_only_keeps_the_rows_in_place(monkeypatc
     run = with_hpcps(script)
     torch.testing.assert_close(run.results, with_torch(script), rtol=0, atol=1e-12)
     assert "Net fails for a part of its batch (OutOfMemoryError" in run.warnings
+
+
+def test_a_choice_that_falls_otherwise_on_one_worker_only_keeps_the_rows_in_place(monkeypatch):
+    def script(rank):
+        def round_otherwise(model, value):
+            model.largest.fill_(1 + 1e-12 * value * rank.index)
+
+        def choose(model, values, _):
+            return -values if model.largest[0] > 1 else values
+
+        return training(choose, round_otherwise)(rank)
+
+    monkeypatch.setattr(balancer, "_EXAMINATION_STEPS", 10)
+    assert "could not rule out that Net gives other outputs on other workers" in with_hpcps(script).warnings
