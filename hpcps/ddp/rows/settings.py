@@ -46,7 +46,8 @@ def settings_of(module: torch.nn.Module) -> Settings:
         elif type(value) is torch.Tensor and value.numel() == 1 and not (value.requires_grad or value.is_meta):
             found[key] = value.item()
         else:
-            found[key] = len(value) if isinstance(value, (list, tuple, deque, dict, set)) else _label(value)
+            # A length is no number of the model: a cache may grow in any micro-batch.
+            found[key] = (len(value),) if isinstance(value, (list, tuple, deque, dict, set)) else _label(value)
             if len(key) < _MAX_KEY and id(value) not in seen:
                 seen.add(id(value))
                 for name, each in _items(value):

@@ -83,11 +83,13 @@ def with_number(trainer):
 
 
 def with_size(trainer):
-    """The model notes a size of its batch, which first differs between micro-batches after work has moved."""
+    """A cache grows, and the model notes a size that first differs between micro-batches after work has moved."""
 
     def note(model, outputs):
+        model.masks[trainer.state.global_step] = "built"
         model.size = outputs.logits.size(int(trainer.state.global_step > 3 and outputs.logits[0, 0, 0] > 0))
 
+    trainer.model.masks = {}
     after_forward(trainer, note)
 
 
