@@ -12,6 +12,8 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from hpcps.checkpoint.directory import are_finite
 from hpcps.checkpoint.hooks import SnapshotHook
 from hpcps.checkpoint.messages import (
@@ -377,8 +379,8 @@ class CheckpointWriter:
         for key, shard in loaded.items():
             self._store.load(key, shard.values, version=self._parts.protocol.renew(key))
             self._store.set_optimizer_state(key, shard.optimizer_state)
-            residuals = {"owed": shard.residual_sum, **shard.residuals}
-            self._store.shards[key].residuals = {name: each for name, each in residuals.items() if each.any()}
+            residuals: dict[str, Any] = {"owed": sum(shard.residuals.values()), **shard.residuals}
+            self._store.shards[key].residuals = {name: each for name, each in residuals.items() if np.any(each)}
 
     def _report(self, location: str, **fields: Any) -> None:
         self._release(location)

@@ -43,21 +43,24 @@ class SavedShard:
     Args:
         values: the parameters.
         optimizer_state: the optimizer state, by ``<piece>/<name>``.
-        residual_sum: the sum of all its error-feedback residuals.
-        residuals: the residuals of the two-hop exchange, by ``residual/<name>``.
+        residuals: its error-feedback residuals, by ``residual/<name>``.
     """
 
     values: Array
     optimizer_state: dict[str, Array]
-    residual_sum: Array
     residuals: dict[str, Array] = field(default_factory=dict)
 
 
 class CheckpointReader:
     """Reads a checkpoint. Each file is read whole, and at most once.
 
-    Attributes:
+    Args:
         path: its directory.
+        with_optimizer: False leaves the optimizer state out of the shards.
+        with_residuals: False leaves their residuals out, which may be as large as the model for each worker.
+
+    Attributes:
+        path: the argument.
         metadata: the metadata in its index.
 
     Raises:
@@ -65,7 +68,9 @@ class CheckpointReader:
         ConfigError: it has the format of another hpcps version.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, *, with_optimizer: bool = True, with_residuals: bool = True) -> None:
+        self._omitted: tuple[str, ...] = () if with_residuals else ("owed", "residual")
+        self._omitted += () if with_optimizer else ("memory", "marks", "counts", "other")
         self._checkpoint = read_checkpoint(path)
         self.path = path
         self.metadata = self._checkpoint.metadata
@@ -121,11 +126,7 @@ class CheckpointReader:
         Raises:
             StorageError: a file that holds part of it is damaged.
         """
-        found = SavedShard(
-            values=np.empty(shard.numel, shard.dtype),
-            optimizer_state={},
-            residual_sum=np.zeros(shard.numel, shard.dtype),
-        )
+        found = SavedShard(values=np.empty(shard.numel, shard.dtype), optimizer_state={})
         for index, piece in enumerate(shard.pieces):
             spec = tensors[piece.tensor]
             for old, old_index, old_piece in self._pieces.get(_key(spec), ()):
@@ -157,11 +158,10 @@ class CheckpointReader:
             if word == "values":
                 found.values[target] = array[source]
             elif kind in ("owed", "residual"):
-                found.residual_sum[target] += array[source]
-                own = found.residuals.setdefault(
-                    PUSH_RESIDUAL if kind == "owed" else word, np.zeros_like(found.residual_sum)
-                )
-                own[target] += array[source]
+                owner = PUSH_RESIDUAL if kind == "owed" else word
+                if owner not in found.residuals:  # setdefault would fill a whole shard for each of its pieces
+                    found.residuals[owner] = np.zeros_like(found.values)
+                found.residuals[owner][target] += array[source]
             elif kind == "memory" and self._saved_arrays(old)[f"marks/{name}"][old_index]:
                 whole = found.optimizer_state.setdefault(f"{index}/{name}", np.zeros(piece.numel, array.dtype))
                 whole[target.start - piece.offset : target.stop - piece.offset] = array[source]
@@ -176,8 +176,8 @@ class CheckpointReader:
             self._shards |= {shard.key: {} for shard in self._route.shards if shard.server == old.server}
             for name, array in self.arrays(old.server).items():
                 kind, _, rest = name.partition("/")
-                if kind == "shards":
-                    key, _, word = rest.partition("/")
+                key, _, word = rest.partition("/")
+                if kind == "shards" and not word.startswith(self._omitted):
                     self._shards[int(key)][word] = array
         return self._shards[old.key]
 

@@ -98,7 +98,7 @@ def _open(path: Path) -> _Source:
 
 
 def _open_checkpoint(path: Path) -> _Source:
-    reader = CheckpointReader(path)
+    reader = CheckpointReader(path, with_residuals=False)
     about = reader.metadata
     script = unpack_tree(reader.script_state())
     models, optimizers = read_states(reader)

@@ -126,7 +126,7 @@ def _export(options: argparse.Namespace) -> int:
     from hpcps.checkpoint.reader import CheckpointReader
 
     path = newest_checkpoint(options.path)
-    saved = CheckpointReader(path)
+    saved = CheckpointReader(path, with_optimizer=out.suffix != ".safetensors", with_residuals=False)
     whole = not options.trained_rows
     with _writing(out):
         if options.since:

@@ -10,10 +10,11 @@ import numpy as np
 import pytest
 
 from hpcps.checkpoint.directory import CheckpointDirectory, read_checkpoint
-from hpcps.checkpoint.reader import copy_shard, tensor_mismatches
+from hpcps.checkpoint.reader import CheckpointReader, copy_shard, tensor_mismatches
 from hpcps.core.layout import Piece, Route, Shard, TensorSpec
 from hpcps.errors import StorageError
 from hpcps.files.hdf5_file import read_file, write_file
+from hpcps.protocol.layout_wire import to_json
 
 ARRAYS = {
     "shards/0/values": np.arange(5000, dtype=np.float32),
@@ -133,3 +134,26 @@ def test_a_file_of_many_pieces_is_read_back(tmp_path: Path, monkeypatch: pytest.
     found = read_file(tmp_path, write_file(tmp_path / "server-0.h5", arrays))
     assert found.keys() == arrays.keys()
     assert all(np.array_equal(found[name], array, equal_nan=True) for name, array in arrays.items())
+
+
+@pytest.mark.parametrize("with_optimizer", [True, False])
+@pytest.mark.parametrize("with_residuals", [True, False])
+def test_a_reader_returns_only_the_wanted_state(tmp_path: Path, with_optimizer: bool, with_residuals: bool) -> None:
+    tensors = tuple(TensorSpec(name=name, numel=2, dtype="float32", param_group=0) for name in "ab")
+    pieces = tuple(Piece(tensor=tensor, start=0, stop=2, offset=2 * tensor) for tensor in range(2))
+    shard = Shard(key=0, server=0, dtype="float32", begin=0, numel=4, pieces=pieces)
+    values = np.arange(4, dtype=np.float32)
+    state = {"0/step": np.array(3.0), "1/sum": values[2:] + 1, "1/factor": np.ones(3)}
+    arrays = copy_shard(shard, values, state) | {"owed": values + 2, "residual/1": values + 3}
+    directory = CheckpointDirectory(tmp_path)
+    place = directory.create_partial(1)
+    file = write_file(place / "server-0.h5", {f"shards/0/{name}": each for name, each in arrays.items()})
+    route = Route(epoch=0, num_servers=1, shards=(shard,))
+    directory.commit(place, 1, [file], {"route": to_json(route), "tensors": to_json(tensors)})
+
+    reader = CheckpointReader(tmp_path / "step-00000001", with_optimizer=with_optimizer, with_residuals=with_residuals)
+    found = reader.shard(shard, tensors)
+    np.testing.assert_equal(found.values, values)
+    np.testing.assert_equal(found.optimizer_state, state if with_optimizer else {})
+    residuals = {"residual/pushes": values + 2, "residual/1": values + 3}
+    np.testing.assert_equal(found.residuals, residuals if with_residuals else {})
