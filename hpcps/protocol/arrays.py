@@ -10,7 +10,7 @@ state. Every length, name and dtype is validated; nothing is unpickled or evalua
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, TypeAlias
 
 import msgspec
@@ -43,8 +43,7 @@ _HEADER = msgspec.json.Decoder(Description)
 
 def write_arrays(arrays: Mapping[str, Array]) -> bytes:
     """Serialize arrays together with their header."""
-    header, body = pack_arrays(arrays)
-    return b"".join((msgspec.json.encode(header), b"\n", body.data))
+    return b"".join((msgspec.json.encode(describe_arrays(arrays)), b"\n", *(part.data for part in _parts(arrays))))
 
 
 def read_arrays(data: bytes) -> dict[str, Array]:
@@ -73,17 +72,18 @@ def pack_arrays(arrays: Mapping[str, Array]) -> tuple[Description, Bytes]:
     Raises:
         ProtocolError: an array has an unsupported dtype.
     """
+    return describe_arrays(arrays), np.concatenate([np.empty(0, np.uint8), *_parts(arrays)])
+
+
+def _parts(arrays: Mapping[str, Array]) -> Iterator[Bytes]:
+    """Yield the bytes of each array and its padding, so that a body takes a single copy."""
     for name, array in arrays.items():
         if str(array.dtype) not in _DTYPES:
             raise ProtocolError(
                 f"cannot send {name!r} to another rank: its dtype is {array.dtype}, need one of {', '.join(_DTYPES)}"
             )
-    body = np.zeros(sum(padded_bytes(array.nbytes) for array in arrays.values()), np.uint8)
-    at = 0
-    for array in arrays.values():
-        body[at : at + array.nbytes] = np.ascontiguousarray(array).reshape(-1).view(np.uint8)
-        at += padded_bytes(array.nbytes)
-    return describe_arrays(arrays), body
+        yield np.ascontiguousarray(array).reshape(-1).view(np.uint8)
+        yield np.zeros(padded_bytes(array.nbytes) - array.nbytes, np.uint8)
 
 
 def unpack_arrays(names: list[str], dtypes: list[str], shapes: list[list[int]], body: Bytes) -> dict[str, Array]:

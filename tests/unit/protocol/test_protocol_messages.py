@@ -9,7 +9,7 @@ from pushes import push_header
 
 from hpcps.core.codecs import Codec
 from hpcps.errors import ProtocolError
-from hpcps.protocol.arrays import describe_arrays, pack_arrays
+from hpcps.protocol.arrays import describe_arrays, pack_arrays, write_arrays
 from hpcps.protocol.messages import BulkKind, Download, Kind, Pull, PushHeader, ResponseHeader, Upload, read_head
 
 FRAMES = PushHeader | Pull | Upload | Download
@@ -74,6 +74,15 @@ def test_a_truncated_header_is_refused(length: int) -> None:
 def test_fields_out_of_range_are_refused(change: dict[str, object]) -> None:
     with pytest.raises(ProtocolError, match="cannot read a header .*(Expected|Invalid enum|contradict)"):
         read_head(changed(HEADER, **change), FRAMES)
+
+
+def test_the_stored_form_of_arrays_is_their_header_and_their_padded_bytes() -> None:
+    arrays = {"one": np.array(True), "none": np.zeros((0, 2)), "strided": np.arange(128, dtype=np.uint8)[::2]}
+    header = b'[["one","none","strided"],["bool","float64","uint8"],[[],[0,2],[64]]]\n'
+    body = b"\1" + bytes(63) + bytes(range(0, 128, 2))
+    assert write_arrays(arrays) == header + body
+    assert pack_arrays(arrays)[1].tobytes() == body
+    assert pack_arrays({})[1].size == 0
 
 
 def test_an_upload_has_packed_arrays_or_one_array_as_it_is() -> None:
