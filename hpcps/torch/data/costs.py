@@ -84,9 +84,9 @@ class SampleCosts:
     def __init__(self, columns: Floats, *, learned: bool) -> None:
         self._columns = columns
         self._learned = learned
-        kind = f"{'features' if learned else 'costs'} {columns.shape[1]} "
-        data = np.ascontiguousarray(columns, dtype="<f8").tobytes()
-        self.digest = hashlib.sha256(kind.encode() + data).hexdigest()[:16]
+        digest = hashlib.sha256(f"{'features' if learned else 'costs'} {columns.shape[1]} ".encode())
+        digest.update(np.ascontiguousarray(columns, dtype="<f8").data)
+        self.digest = digest.hexdigest()[:16]
 
     @property
     def num_features(self) -> int:
@@ -186,4 +186,4 @@ def _field(sample: Any, column: str | int, index: int, *, what: str) -> Any:
 
 def column_means(columns: Floats) -> Floats:
     """Return the mean of each column, or 1 if it is all zero. The sum is exact, hence equal on every machine."""
-    return np.array([math.fsum(each.tolist()) / len(each) or 1.0 for each in columns.T])
+    return np.array([math.fsum(np.ascontiguousarray(each).data) / len(each) or 1.0 for each in columns.T])
