@@ -12,12 +12,15 @@ from hpcps.compression.rules import AUTO, CodecRules, choose_codec, default_code
 from hpcps.core.codecs import NONE
 from hpcps.core.config import RoutingConfig, RunConfig
 from hpcps.core.layout import WIRE_DTYPES, Roles, Route, TensorSpec
-from hpcps.core.units import format_bytes
+from hpcps.core.units import MiB, format_bytes
 from hpcps.errors import ConfigError, PlanError, version_error
 from hpcps.policy.routing import MAX_OWNERS, PlaceShards, shard_size
 from hpcps.protocol.control import RouteChange, ServerFacts
 
 __all__ = ["check_memory", "check_servers", "place_shards", "rerouted", "with_rules"]
+
+SINGLE_PROCESS_SHARD_BYTES = 256 * MiB
+"""A resume sends a shard and its optimizer state in one message, which holds less than 4 GiB."""
 
 
 def place_shards(
@@ -31,7 +34,7 @@ def place_shards(
 ) -> Route:
     """Split the tensors into shards and assign each to a server.
 
-    A single-process job has no transfers to pipeline, so it uses one shard per dtype.
+    A single-process job has no transfers to pipeline, so it uses few, large shards.
 
     Args:
         tensors: the model's trainable tensors in registration order.
@@ -41,14 +44,13 @@ def place_shards(
         num_moments: optimizer state values per parameter element.
         link_bytes_per_s: the bandwidth of the slowest link between hosts; 0 on a single host.
     """
-    model_bytes = sum(spec.numel * WIRE_DTYPES[spec.dtype] for spec in tensors)
     by_size = shard_size(
-        model_bytes,
+        sum(spec.numel * WIRE_DTYPES[spec.dtype] for spec in tensors),
         num_workers=min(len(roles.workers), MAX_OWNERS),
         num_servers=len(roles.servers),
         link_bytes_per_s=link_bytes_per_s,
     )
-    shard_bytes = max(1024, model_bytes) if roles.is_single_process else config.comm.shard_bytes or by_size
+    shard_bytes = SINGLE_PROCESS_SHARD_BYTES if roles.is_single_process else config.comm.shard_bytes or by_size
     known = [facts[server] for server in sorted(facts)]
     return PlaceShards(
         len(roles.servers),

@@ -122,3 +122,10 @@ def test_servers_that_are_faster_than_the_links_get_equal_parts(link_bytes_per_s
 
     others = [5e9] * (len(ROLES.servers) - 1)
     assert (servers(2e8, *others) == servers(5e9, *others)) == is_even
+
+
+def test_a_single_process_splits_a_model_whose_state_exceeds_one_message() -> None:
+    tensors = (TensorSpec(name="weight", numel=10**9, dtype="float32", param_group=0),)
+    route = place_shards(tensors, config=RunConfig(), roles=ALONE, facts={}, num_moments=3)
+    num_copies = 5  # the values, the three moments of AMSGrad, and a residual
+    assert num_copies * max(shard.num_bytes for shard in route.shards) < 2**32
