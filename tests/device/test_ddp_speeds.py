@@ -28,7 +28,7 @@ CASES = (
 )
 WAIT_ON_THE_HOST = {"item", "scaler", "SyncBatchNorm", "barrier", "exchange", "micro_batches"}
 MOST_WAITS = 4
-"""Per batch: one for the clock, and one for each way of the rows through the host, there, back and there again."""
+"""Per batch: one for the clock, one to read the buffer, and one each to send rows and their gradients."""
 
 
 @pytest.mark.slow

@@ -364,10 +364,11 @@ def _places(leaves: Sequence[Any]) -> list[_Place | None]:
 
 
 def _placed(leaves: Leaves, places: Sequence[_Place | None]) -> Leaves:
-    return [
-        each.to(place.device, place.dtype, memory_format=place.layout) if place and torch.is_tensor(each) else each
-        for each, place in zip(leaves, places, strict=True)
-    ]
+    def upload(leaf: torch.Tensor, place: _Place) -> torch.Tensor:
+        source = leaf if place.device.type == "cpu" else leaf.pin_memory()  # or the host would wait for the device
+        return source.to(place.device, place.dtype, non_blocking=True, memory_format=place.layout)
+
+    return [upload(each, at) if at and torch.is_tensor(each) else each for each, at in zip(leaves, places, strict=True)]
 
 
 def _trailing(leaves: Leaves) -> list[object]:
