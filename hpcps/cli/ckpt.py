@@ -96,7 +96,8 @@ def _list(options: argparse.Namespace) -> int:
                 state = f"{_describe(read_checkpoint(path).metadata)}  intact (quick check)"
         except (OSError, StorageError):
             continue  # the job has deleted it in the meantime
-        print(f"{path.name:<23}  {when}  {format_bytes(num_bytes):>10}  {state}")
+        mark = "  best" if path.resolve() == (path.parent / "best").resolve() else ""
+        print(f"{path.name:<23}  {when}  {format_bytes(num_bytes):>10}  {state}{mark}")
     return 0
 
 
@@ -141,15 +142,14 @@ def _export(options: argparse.Namespace) -> int:
 
 
 def _apply(options: argparse.Namespace) -> int:
-    out = options.out
-    _check_out(out, _SUFFIXES[:1], overwrites=options.force)
+    _check_out(options.out, _SUFFIXES[:1], overwrites=options.force)
     from hpcps.checkpoint.export_file import write_tensors
     from hpcps.checkpoint.increments import apply_increments
 
-    with _writing(out):
-        merged = apply_increments(options.files, out.parent)
-    write_tensors(out, merged.state, model_id=merged.id)
-    print(f"{out}: the model of {merged.path}")
+    with _writing(options.out):
+        merged = apply_increments(options.files, options.out.parent)
+    write_tensors(options.out, merged.state, model_id=merged.id)
+    print(f"{options.out}: the model of {merged.path}")
     return 0
 
 

@@ -66,6 +66,14 @@ def exported(path: Path) -> float:
     return load_file(out)["weight"].item()
 
 
+def test_the_list_marks_the_best_checkpoint(tmp_path, capsys):
+    train(tmp_path, [2, 1, 3])
+    capsys.readouterr()
+    assert main(["ckpt", "list", str(tmp_path)]) == 0
+    marks = {line.split()[0]: line.endswith("  best") for line in capsys.readouterr().out.splitlines()}
+    assert marks == {"step-00000018": False, "step-00000012": True}
+
+
 @pytest.mark.parametrize("mode", MODES)
 def test_the_best_epoch_outlives_pruning(tmp_path, mode):
     seen = train(tmp_path / "a", [3, 2, 1, math.nan, 1, 2], mode=mode)
