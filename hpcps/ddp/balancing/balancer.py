@@ -82,14 +82,15 @@ class BalancingSwitch:
         if self.has_model or self._worker.num_workers == 1 or not torch.distributed.is_initialized():
             return
         reason = "the script trains without DistributedDataParallel, fully_shard or ZeRO, as with FSDP1 or a pipeline"
+        # Without GPUs and these arguments, both libraries leave the model unwrapped, and each worker trains its own.
+        remedy = f"{DATA_PARALLEL}; without GPUs, give TrainingArguments use_cpu=True, or Accelerator cpu=True"
         if self.is_on and not self._num_unwrapped:
-            self._worker.notices.warn_unbalanced(
-                f"hpcps does not speed this up while {reason} (at {script_site()}); {DATA_PARALLEL}"
-            )
+            text = f"hpcps does not speed this up while {reason} (at {script_site()}); {remedy}"
+            self._worker.notices.warn_unbalanced(text)
         self._num_unwrapped += 1
         capacity = self._worker.config.capacity
         if capacity.purpose.stops_script and self._num_unwrapped > capacity.settle_steps:
-            self.stop(reason, remedy=DATA_PARALLEL)
+            self.stop(reason, remedy=remedy)
 
     def close(self) -> None:
         """Run when the script has ended."""

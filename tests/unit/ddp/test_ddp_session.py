@@ -206,6 +206,15 @@ def test_a_served_model_that_the_script_drops_is_freed():
     assert run.is_uneven and [module() for module in run.results] == [None, None]
 
 
+def test_the_warning_about_an_unwrapped_model_names_the_remedy_without_gpus(monkeypatch):
+    def script(rank):
+        return fit(rank, make_model(), itertools.islice(rank.loader(), 2))
+
+    started = types.SimpleNamespace(distributed=types.SimpleNamespace(is_initialized=lambda: True))
+    monkeypatch.setattr("hpcps.ddp.balancing.balancer.torch", started)
+    assert "give TrainingArguments use_cpu=True" in with_hpcps(script, 2).warnings
+
+
 def test_no_rows_move_if_balancing_is_off():
     assert not like_torchrun(training(8), moves=False, heterogeneous=False).warnings
 
