@@ -95,7 +95,7 @@ class SignalForwarder:
             child.send_signal(signal.SIGUSR1)
         elif thread is not None and job is not None and not (job.saves or self.is_relayed):
             self.is_relayed = True
-            stop = Stop(number, 128 + number, f"hpcps launch received {name}")
+            stop = Stop(number, 128 + number, f"the launcher received {name}")
             thread.calls.put(partial(thread.supervisor.stop_scripts, stop))
         elif thread is not None and self.is_relayed and not (number == signal.SIGINT and _terminal_interrupts()):
             return  # Slurm, shells and timeout(1) repeat their signals; only a user's repetition means "now"

@@ -223,7 +223,7 @@ class BatchSizer:
         gain_frac = 1 - split.best_s / even_s
         is_small = gain_frac < max(capacity.dead_band_frac / 2, uneven_frac)
         if split.counts != even and is_small and min(even) >= min(split.counts):
-            return replace(split, counts=even, reason=f"equal batch sizes: others would gain {max(0, gain_frac):.1%}")
+            return replace(split, counts=even, reason=f"unequal sizes would gain only {max(0, gain_frac):.1%}")
         return split
 
     def _with_few_shapes(self, loader: Loader, lines: Lines, split: Split, *, high: Sequence[int], step: int) -> Split:

@@ -691,7 +691,7 @@ class GroupingEvent(_GroupsEvent, frozen=True, kw_only=True):
     samples_per_s: float
 
     def __str__(self) -> str:
-        groups = "; ".join(", ".join(map(str, group)) for group in self.groups)
+        groups = "ranks " + ", ".join(str(list(group)) for group in self.groups)
         if sum(sizes := list(map(len, self.groups))) > _MAX_LISTED:
             groups = f"{len(sizes)}, the largest of {max(sizes)}"
         return f"worker groups are now {groups}: {self.reason}"

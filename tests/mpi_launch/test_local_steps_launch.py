@@ -41,7 +41,7 @@ EXACT = "--set=staleness.decay=none --set=comm.shard_bytes=1024 --set=capacity.r
 def test_every_change_is_applied_once_although_a_rank_is_killed(run_mpi):
     flags = [*FLAGS.split(), *EXACT.split(), "--comm-mode=rma", "--restarts=1"]
     job = run_mpi.launch(5, *flags, run_mpi.script(SCRIPT), timeout_s=240)
-    assert job.rc == 0 and "worker groups are now 1, 2; 3, 4" in job.output, job.output
+    assert job.rc == 0 and "worker groups are now ranks [1, 2], [3, 4]" in job.output, job.output
     assert job.output.count("applied 60.00 to 60.00 steps; resumed True") == 4, job.output
 
 

@@ -28,7 +28,7 @@ logger = logging.getLogger(__name__)
 
 _FRAC_STEPS = 16
 """Steps over which the group's fraction of the batch is averaged: an epoch's last batch is split differently."""
-_OWN_STATE = "each group keeps its own optimizer state, and unregistered state from weights or gradients"
+_OWN_STATE = "groups merge the model, but not optimizer state or unregistered values from weights or gradients"
 
 
 class LocalUpdate(WorkerUpdate):

@@ -177,7 +177,7 @@ def test_the_console_has_short_lines_and_the_file_their_evidence(caplog: pytest.
         "gradients are summed in two hops, as int8",
         "how pushes reach the servers: one-sided pushes, as int8",
         "worker groups are kept for now: hybrid: one group",
-        "worker groups are now 3; 4: hybrid: 8 local steps",
+        "worker groups are now ranks [3], [4]: hybrid: 8 local steps",
     ]
     assert caplog.messages[1::2] == list(map(str, events))
     assert [each.levelname for each in caplog.records[::2]] == ["INFO"] * 4

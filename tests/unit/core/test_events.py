@@ -23,7 +23,7 @@ def route(*keys: int, num_bytes: int, reason: str) -> RouteEvent:
 SAID = [
     (
         GroupingEvent(generation=1, groups=((1, 2), (3,)), before_samples_per_s=0.0, samples_per_s=0.1, reason="pace"),
-        "worker groups are now 1, 2; 3: pace",
+        "worker groups are now ranks [1, 2], [3]: pace",
     ),
     (GroupingFixedEvent(generation=1, reason="two loaders"), "worker groups are now fixed: two loaders"),
     (
