@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from hpcps.core.config import RunConfig
+from hpcps.core.emulation import Emulation
 from hpcps.core.events import (
     Event,
     ExchangeEvent,
@@ -127,13 +128,16 @@ class ExchangeCauses:
         """Where ranks outnumber a host's CPUs, join the losses that waits for a CPU explain into one finding.
 
         Those are jitter and, if no network is involved, communication for which no server or link is to blame.
+        There, a real device that seems to have slowed down has waited for a CPU too, which those losses include.
         """
         ranks, cpus = Counter(self._network.hosts), self._network.num_cpus
         host = max(cpus, key=lambda each: ranks[each] / cpus[each], default="")
         kinds = ("varies", "exchange", "model") if len(ranks) == 1 else ("varies",)
-        lost_frac = sum(each.lost_frac for each in findings if each.kind in kinds)
         if not host or ranks[host] <= cpus[host]:
             return list(findings)
+        if len(ranks) == 1 and not Emulation(self._config).has_workers:
+            findings = [each for each in findings if each.kind != "throttled"]
+        lost_frac = sum(each.lost_frac for each in findings if each.kind in kinds)
         cores = Finding(
             kind="cores",
             lost_frac=lost_frac,

@@ -120,7 +120,8 @@ def make_text(runs: Sequence[DiagnosedRun]) -> str:
         lines.append(f"{judged.name}: " + "\nalso: ".join(map(str, judged.diagnosis.findings)))
         lines += [f"{span}: {', '.join(map(' '.join, each.items()))}" for span, each in _numbers(judged).items()]
         paths = {(each.what, each.optimizer_on): each for each in judged.run.paths}
-        lines += map(str, (*judged.run.optimizers[-1:], *judged.run.groupings[-1:], *paths.values()))
+        groups = sorted((*judged.run.groupings[-1:], *judged.run.groupings_kept[-1:]), key=lambda each: each.t_s)
+        lines += map(str, (*judged.run.optimizers[-1:], *groups, *paths.values()))
         lines.append(f"{'rank':>6} {'mean batch':>13} {'compute':>10} {'wait':>10} {'step':>10}")
         longest = sorted(workers, key=lambda worker: -worker.compute_s)[:MAX_ROWS]
         for worker in workers if len(workers) <= MAX_ROWS else longest:

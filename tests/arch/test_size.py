@@ -12,7 +12,7 @@ from layers import PACKAGE
 
 BUDGETS = {
     ".": 80,
-    "checkpoint": 4068,
+    "checkpoint": 4065,
     "cli": 2891,
     "comm": 658,
     "compression": 369,
@@ -28,10 +28,10 @@ BUDGETS = {
     "kernels": 1163,
     "launch": 1512,
     "policy": 1779,
-    "protocol": 668,
+    "protocol": 665,
     "runtime": 2034,
     "server": 1476,
-    "telemetry": 2073,
+    "telemetry": 2077,
     "torch": 11756,
     "transport": 1763,
     "worker": 4005,

@@ -9,7 +9,7 @@ import pytest
 from made_runs import made_run, recorded
 
 from hpcps.core.cluster import HostLink
-from hpcps.core.events import NetworkEvent, PathEvent
+from hpcps.core.events import ChangeEvent, GroupingEvent, GroupingKeptEvent, NetworkEvent, PathEvent
 from hpcps.core.units import format_seconds
 from hpcps.telemetry.reader import read_run
 from hpcps.telemetry.report import DiagnosedRun, make_text
@@ -99,6 +99,23 @@ def test_too_few_cores_are_named_where_they_cost(hosts, num_cpus, exchange_s, ki
     assert diagnosis.findings[0].kind == kind
     said = f"{1 - diagnosis.reached_frac:.0%} of the throughput is lost to too few cores: 5 ranks share 2 CPUs on a;"
     assert str(diagnosis).startswith(said) == (kind == "cores")
+
+
+@pytest.mark.parametrize("num_cpus", [2, 8])
+def test_a_rank_that_shares_its_core_is_not_said_to_slow_down(num_cpus):
+    network = NetworkEvent(links=(), hosts=("a",) * 5, num_cpus={"a": num_cpus})
+    change = ChangeEvent(worker=2, ratio=5.0, steps=10, reason="")
+    diagnosis = diagnose(replace(made_run(SPEEDS), networks=(network,), changes=(change,)))
+    assert ("throttled" in [each.kind for each in diagnosis.findings]) == (num_cpus == 8)
+
+
+def test_the_latest_number_of_local_steps_comes_last():
+    groups = GroupingEvent(
+        t_s=1.0, generation=1, groups=((1, 2), (3, 4)), before_samples_per_s=0, samples_per_s=0, reason="8 local steps"
+    )
+    kept = GroupingKeptEvent(t_s=2.0, generation=1, reason="32 local steps")
+    text = text_of(run=replace(made_run(SPEEDS), groupings=(groups,), groupings_kept=(kept,)))
+    assert re.findall(r"(\d+) local steps", text) == ["8", "32"]
 
 
 def test_each_path_is_named_by_its_purpose():
