@@ -273,5 +273,7 @@ def test_a_checkpoint_holds_rows_and_merged_parameters_of_one_step(model, first,
 @pytest.mark.parametrize(
     "optimizers", [(ADAGRAD,), (torch.optim.SparseAdam, torch.optim.AdamW), (partial(ht.RowWiseAdagrad, lr=0.1),)]
 )
-def test_optimizer_state_survives_a_resume_in_another_mode(optimizers, first, second, folder):
+def test_optimizer_state_survives_a_resume_in_another_mode(optimizers, first, second, folder, monkeypatch):
+    # Only one group equals one process, and on a busy host the measured times favor several.
+    monkeypatch.setattr("hpcps.coordinator.regrouping.choose_groups", lambda model, speeds, decision, **_: decision)
     resume(partial(train, kind=Network, optimizers=optimizers), MODES[first], MODES[second], folder)
