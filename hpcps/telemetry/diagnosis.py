@@ -112,7 +112,8 @@ class Evidence:
             or self._straggler(groups, uneven / possible, s_star=s_star)
         )
         exchange = [*self.exchange.lookups(groups, between)] or [self.exchange.describe(groups, between)]
-        findings = self.exchange.blame_cores([waiting, *exchange, *self._throttled(workers)])
+        is_emulated = Emulation(self._config).has_workers
+        findings = self.exchange.blame_cores([waiting, *exchange, *self._throttled(workers)], is_emulated=is_emulated)
         findings = [each for each in findings if each.lost_frac >= REPORTED_FRAC or each.kind == "even"]
         findings.sort(key=lambda each: -each.lost_frac)
         is_unadapted = waiting.kind == "slowest" and _has_equal_sizes(workers)

@@ -8,7 +8,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from hpcps.core.config import RunConfig
-from hpcps.core.emulation import Emulation
 from hpcps.core.events import (
     Event,
     ExchangeEvent,
@@ -124,7 +123,7 @@ class ExchangeCauses:
         text = f"{text}: in a step, rank {slowest.rank} computes for {compute} and waits for {wait}"
         return Finding(kind=kind, lost_frac=lost_frac, brief=f"{brief} communication", text=text, remedy=remedy)
 
-    def blame_cores(self, findings: Sequence[Finding]) -> list[Finding]:
+    def blame_cores(self, findings: Sequence[Finding], *, is_emulated: bool) -> list[Finding]:
         """Where ranks outnumber a host's CPUs, join the losses that waits for a CPU explain into one finding.
 
         Those are jitter and, if no network is involved, communication for which no server or link is to blame.
@@ -135,7 +134,7 @@ class ExchangeCauses:
         kinds = ("varies", "exchange", "model") if len(ranks) == 1 else ("varies",)
         if not host or ranks[host] <= cpus[host]:
             return list(findings)
-        if len(ranks) == 1 and not Emulation(self._config).has_workers:
+        if len(ranks) == 1 and not is_emulated:
             findings = [each for each in findings if each.kind != "throttled"]
         lost_frac = sum(each.lost_frac for each in findings if each.kind in kinds)
         cores = Finding(
