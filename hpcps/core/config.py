@@ -198,8 +198,8 @@ class MergeConfig(Section, frozen=True, kw_only=True):
     floor: Annotated[
         NonNegative,
         "raises the singular values of a merged change to this multiple of their mean; 0: the plain mean. The default"
-        " is 0 in async mode, with fewer than 8 local steps, and with an outer_lr or outer_momentum",
-    ] = 1.8
+        " is 1.8 in hybrid mode, but 0 with fewer than 8 local steps, an outer_lr or an outer_momentum",
+    ] = 0.0
     outer_lr: Annotated[Positive, "learning rate of a merge: it scales the groups' mean parameter change"] = 1.0
     outer_momentum: Annotated[Fraction, "Nesterov momentum of a merge; DiLoCo uses 0.9, with outer_lr 0.7"] = 0.0
 

@@ -76,7 +76,7 @@ def _default_floor(values: Mapping[str, Any]) -> float:
     """Only where it was measured (``make bench ONLY=merge``): groups, 8 local steps on, no other outer optimizer."""
     has_other = any(values[name] != SETTINGS[name].default for name in ("merge.outer_lr", "merge.outer_momentum"))
     is_short = 0 < period_in(values["local_steps"]) < 8
-    return 0.0 if is_short or has_other or values["sync_mode"] == "async" else values["merge.floor"]
+    return 0.0 if is_short or has_other or values["sync_mode"] != "hybrid" else 1.8
 
 
 DERIVED_DEFAULTS: Mapping[str, Callable[[Mapping[str, Any]], object]] = {

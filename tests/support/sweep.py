@@ -275,8 +275,7 @@ def train(case: Mapping[str, Any], *, device: str = "cpu", in_lockstep: bool = F
     if in_lockstep:
         config = config.replace(window=WindowConfig(deadline="fixed", quorum_frac=1))
         if case["mode"] == "local":
-            # The plain mean, which `--local-steps 1` gives by default.
-            config = config.replace(local_steps="1", merge=MergeConfig(max_delay_frac=0, floor=0.0))
+            config = config.replace(local_steps="1", merge=MergeConfig(max_delay_frac=0))
     return run_ranks(worker, num_workers=case["num_workers"], config=config)
 
 

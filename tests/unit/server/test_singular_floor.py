@@ -111,12 +111,12 @@ def test_a_piece_changes_only_its_whole_rows(start, stop):
     assert_near(piece, whole.reshape(-1)[start:stop])
 
 
-def updated(change, *, mark=MOVED, row_elems=8, step_frac=1.0, **settings):
+def updated(change, *, mark=MOVED, row_elems=8, step_frac=1.0, floor=FACTOR, **settings):
     """The new values of a shard of zeros, which holds the end of its model's second tensor."""
     tensors = [TensorSpec(name="", numel=80, dtype="float32", param_group=0, row_elems=each) for each in (5, row_elems)]
     piece = Piece(tensor=1, start=16, stop=80, offset=0)
     shard = Shard(key=0, server=0, dtype="float32", begin=96, numel=64, pieces=(piece,))
-    outer = OuterOptimizer(shard, tensors, MergeConfig(**settings), {})
+    outer = OuterOptimizer(shard, tensors, MergeConfig(floor=floor, **settings), {})
     window = Close(key=0, version=1, total_weight=1.0, step_frac=step_frac, to=(), is_change=True)
     return outer.updated(np.zeros(64, "float32"), change.reshape(-1), [mark], window).reshape(8, 8)
 
