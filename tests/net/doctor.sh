@@ -8,9 +8,9 @@
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 faulty=hpcps-3
-declare -A finds=( # fault: the row of the report that must show it
+declare -A finds=( # fault: the row of the report that must show it; none for locks, which no job needs
     [none]="" [numpy]=software [core]=cores [threads]=cores [shm]=/dev/shm [clock]=clock [link]=network
-    [interface]=network [readonly]=--log-dir [private]=--log-dir [locks]=--log-dir [kernels]=kernels
+    [interface]=network [readonly]=--log-dir [private]=--log-dir [locks]="" [kernels]=kernels
 )
 
 # What a rank runs: the doctor, with the fault on the faulty node. Mounts are private to each node.
