@@ -160,7 +160,7 @@ def _take_over(mpi: Any) -> None:
     copyreg.pickle(mpi.Intracomm, lambda ranks: "COMM_WORLD" if ranks is mpi.COMM_WORLD else ranks.__reduce__())
     is_safe = level == mpi.THREAD_MULTIPLE
     if _state.is_own_import:
-        for name in [name for name in sys.modules if name.partition(".")[0] == "mpi4py"]:
+        for name in [name for name in sys.modules.copy() if name.partition(".")[0] == "mpi4py"]:  # a thread may import
             del sys.modules[name]
         sys.meta_path.insert(0, _Importer(mpi, is_safe=is_safe))
     elif not is_safe:
