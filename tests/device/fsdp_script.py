@@ -35,6 +35,11 @@ ROWS: list[int] = []
 """Of each call of a layer on the current batch."""
 
 
+def count(num_rows: int) -> None:
+    """Outside ``forward``: a module that changes a global variable named there is not served."""
+    ROWS.append(num_rows)
+
+
 class Layer(nn.Linear):
     """Takes its part of the device's time, and of its memory, in each pass."""
 
@@ -43,7 +48,7 @@ class Layer(nn.Linear):
         if not y.is_cpu:
             self.work(y)
         if not y.is_cpu and y.requires_grad:
-            ROWS.append(len(y))
+            count(len(y))
             y.register_hook(self.work)
         return y
 
