@@ -10,6 +10,7 @@ from collections.abc import Sequence
 
 import msgspec
 import numpy as np
+import numpy.typing as npt
 
 from hpcps.core.config import RoutingConfig
 from hpcps.embedding.protocol import RowResponse
@@ -17,7 +18,7 @@ from hpcps.kernels.reference.rows import Ids
 from hpcps.policy.rebalance import Rebalance, ServerSpeed, ShardLoad
 from hpcps.policy.routing import even_rates
 
-__all__ = ["RowRouter", "initial_partition", "owners_of"]
+__all__ = ["RowRouter", "hash_to", "initial_partition", "owners_of"]
 
 _SLOTS_PER_SERVER = 64
 _HASH_MULTIPLIER = np.uint64(0x9E3779B97F4A7C15)
@@ -37,8 +38,12 @@ def initial_partition(rates: Sequence[float]) -> Ids:
 
 def owners_of(ids: Ids, partition: Ids) -> Ids:
     """The index of the server that owns each id, given that of each slot."""
-    hashes = ids.astype(np.uint64) * _HASH_MULTIPLIER >> _HALF
-    return partition[(hashes * np.uint64(partition.size) >> _HALF).astype(np.intp)]
+    return partition[hash_to(partition.size, ids.astype(np.uint64), _HASH_MULTIPLIER)]
+
+
+def hash_to(size: int, keys: npt.NDArray[np.uint64], multiplier: np.uint64) -> Ids:
+    """Hash keys uniformly to [0, size), whatever their pattern. Different odd multipliers give unrelated results."""
+    return ((keys * multiplier >> _HALF) * np.uint64(size) >> _HALF).view(np.int64)
 
 
 class RowRouter:

@@ -16,6 +16,7 @@ import numpy as np
 
 from hpcps.comm.channel import Array, RequestHandle
 from hpcps.embedding.banks import BankIds
+from hpcps.embedding.partition import hash_to
 from hpcps.kernels.reference.rows import Ids
 from hpcps.protocol.table_spec import TableSpec
 from hpcps.worker.client import WorkerClient
@@ -29,7 +30,6 @@ _NEEDED_FRAC = 0.4
 _BITMAP_FRAC = 1 / 8
 """A bitmap larger than this fraction of a member's gradient bytes, as in a large group, does not pay off."""
 _HASH_MULTIPLIER = np.uint64(0xD6E8FEB86659FD93)
-_HALF = np.uint64(32)
 
 
 class PushRounds:
@@ -89,6 +89,4 @@ class PushRounds:
 def _hash(ids: BankIds, size: int) -> Ids:
     """Hash ids and their tables uniformly to [0, size), whatever their pattern."""
     tables = np.repeat(np.array(ids.bank.tables, np.uint64) << np.uint64(40), np.diff(ids.offsets))
-    mixed = (ids.ids.view(np.uint64) + tables) * _HASH_MULTIPLIER >> _HALF
-    indices: Ids = (mixed * np.uint64(size) >> _HALF).view(np.int64)
-    return indices
+    return hash_to(size, ids.ids.view(np.uint64) + tables, _HASH_MULTIPLIER)
