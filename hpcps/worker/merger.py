@@ -12,6 +12,8 @@ it only after ``merge.max_delay_frac`` of a period. The module holds no tensors.
 What the script writes itself is an *assignment* (``assignments.py``). A response in flight skips such a tensor.
 At its next turn the group pushes its values instead of a change, and waits for the groups' mean.
 
+A worker that reads its model while the others train cannot merge. It *borrows* the values of the last responses.
+
 Source: A. Douillard et al., Streaming DiLoCo with Overlapping Communication, 2025 (arXiv:2501.18512).
 """
 
@@ -21,7 +23,7 @@ import logging
 import math
 import time
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from functools import partial
@@ -61,6 +63,9 @@ class Parameters(Protocol):
 
     def add(self, shard: Shard, values: Array) -> None:
         """Add to them."""
+
+    def lend(self, shards: Iterable[tuple[Shard, Array]], skipped: Collection[int]) -> Callable[[], None]:
+        """Replace the values of all tensors but some, until the returned function is called."""
 
     def merging(self, shard: Shard) -> AbstractContextManager[None]:
         """Return the context in which a response is merged."""
@@ -129,6 +134,9 @@ class Merger:
         self._parameters = parameters
         self._num_optimizers = num_optimizers
         self._bases: list[Array] = []
+        self._merged: dict[int, Array] = {}
+        """By key: the base before a push whose response is not merged."""
+        self._end_loan: Callable[[], None] | None = None
         self._schedules: list[_Schedule] = []
         self._work: list[_Work] = []
         self._pushed_work: list[_Work] = []
@@ -143,6 +151,7 @@ class Merger:
     def restart(self) -> None:
         """Start from the present parameters, which are equal on all workers. Collective over them."""
         self._bases = [self._parameters.read(shard) for shard in self._client.route.shards]
+        self._merged.clear()
         self._assignments = Assignments(self._client.route.shards, self._parameters.frozen())
         self._publish()
         self.note_values()
@@ -156,8 +165,22 @@ class Merger:
         self._assignments.note_trained(self._parameters.changed(self._parameters.frozen()))
         self.note_values()
 
+    def borrow(self) -> None:
+        """Give this worker alone the last merged values, until `give_back`. What the script has written stays."""
+        if self._end_loan is None:
+            written = set(self._parameters.changed()).union(*map(self._assignments.assigned, self._keys))
+            shards = ((each, self._merged.get(each.key, self._bases[each.key])) for each in self._client.route.shards)
+            self._end_loan = self._parameters.lend(shards, written)
+
+    def give_back(self) -> None:
+        """Return to the group's values, if others are borrowed."""
+        if self._end_loan is not None:
+            self._end_loan()
+            self._end_loan = None
+
     def find_writes(self) -> None:
         """Run before an optimizer's step: what has changed since `note_values` is an assignment."""
+        self.give_back()
         fracs = self._parameters.changed()
         written = list(fracs)
         replaced = [each for each in written if fracs[each] > _REPLACED_FRAC]
@@ -174,6 +197,7 @@ class Merger:
 
     def find_replaced(self) -> NDArray[np.bool_]:
         """Return for each worker whether its script has put in weights that another has not. Collective over them."""
+        self.give_back()
         changed = self._parameters.changed()
         tensors = sorted({piece.tensor for shard in self._client.route.shards for piece in shard.pieces})
         fracs = [math.nan if self._assignments.is_constrained(each) else changed.get(each, 0.0) for each in tensors]
@@ -284,6 +308,7 @@ class Merger:
 
         If the script has given all workers the same parameters, as by loading its best ones, they stay exactly those.
         """
+        self.give_back()
         client = self._client
         shards = client.route.shards
         before = [self._parameters.read(shard) for shard in shards]
@@ -366,7 +391,7 @@ class Merger:
     def _push(self, key: int, *, is_exact: bool) -> None:
         client = self._client
         shard = client.route.shards[key]
-        change = self._bases[key]
+        self._merged[key] = self._bases[key]
         self._bases[key] = self._parameters.read(shard)
         # A flush that directly follows a shard's turn still has the residual, and what the script has written.
         work = self._work[key] if self._work[key].num_steps else self._pushed_work[key]
@@ -378,7 +403,7 @@ class Merger:
         if not client.owns(key):
             return
         with np.errstate(all="ignore"):
-            np.subtract(self._bases[key], change, out=change)
+            change = self._bases[key] - self._merged[key]
         for index, piece in enumerate(shard.pieces):
             part = change[piece.offset : piece.offset + piece.numel]
             if marks[index] is Mark.TRAINED and (part[:1].any() or part.any()):  # the first mostly saves the pass
@@ -446,6 +471,7 @@ class Merger:
     def _take_response(self, key: int) -> None:
         client = self._client
         clock = client.protocol.clocks[key]
+        self._merged.pop(key, None)
         self._touched.update(piece.tensor for piece in client.route.shards[key].pieces)
         # Not the newest one: the shard's owner may be ahead of this member, and have pushed again.
         take = partial(client.responses.take, key, self._bases[key], clock=clock)

@@ -16,6 +16,7 @@ from typing import Any
 
 from hpcps.protocol.batch_messages import Pause, PauseEnd
 from hpcps.worker.context import WorkerContext
+from hpcps.worker.merger import Merger
 
 __all__ = ["Pauses"]
 
@@ -37,6 +38,7 @@ class Pauses:
         worker: this worker.
         merge: merges the groups, or returns False; collective over the workers.
         end_pushes: lets the other groups train on without this one.
+        merger: returns this worker's, while the groups make local steps.
 
     Attributes:
         is_split: there are several groups.
@@ -45,11 +47,19 @@ class Pauses:
     _site: Callable[[], str]
     """Returns the script's current file and line."""
 
-    def __init__(self, worker: WorkerContext, *, merge: Callable[[], bool], end_pushes: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        worker: WorkerContext,
+        *,
+        merge: Callable[[], bool],
+        end_pushes: Callable[[], None],
+        merger: Callable[[], Merger | None],
+    ) -> None:
         self.worker = worker
         self.is_split = False
         self._merge = merge
         self._end_pushes = end_pushes
+        self._merger = merger
         self._owner = os.getpid(), threading.get_ident()
         self._is_paused = self._is_between_steps = False
         self._is_merged = True
@@ -77,6 +87,7 @@ class Pauses:
 
     def begin_pass(self, *, may_be_last: bool = False) -> None:
         """Run before a training forward pass. No merge may come between it and its backward pass."""
+        self._give_back()
         if self._is_between_steps or (may_be_last and self._num_passes < _LAST):
             self._is_between_steps = False
             self._num_passes = _LAST if may_be_last else self._num_passes
@@ -93,13 +104,16 @@ class Pauses:
 
     def on_read(self) -> None:
         """Run before the script uses the trained model."""
-        if self._is_watching and self._may_merge and not self._pause(wants_merge=True):
+        if self._is_watching and self._may_merge and not self._pause(wants_merge=True) and (merger := self._merger()):
+            merger.borrow()
             self.worker.notices.say(
-                "the script reads its model while other workers train, as for a periodic checkpoint of the first rank,"
-                " or after it has replaced the weights on some ranks:"
-                " it gets the parameters of its own group, which lack the other groups' last"
-                f" {self.worker.client.grouping.period} steps or so"
+                "the script reads its model while other workers train, as for a periodic checkpoint of the first rank:"
+                f" it gets the last merged model, which lacks the last {self.worker.client.grouping.period} steps or so"
             )
+
+    def _give_back(self) -> None:
+        if self.is_split and (merger := self._merger()):
+            merger.give_back()
 
     @property
     def _is_watching(self) -> bool:
@@ -111,6 +125,7 @@ class Pauses:
 
     def _enter(self, call: str, site: str = "") -> None:
         """Report a collective of all workers, so that the coordinator notices if another worker will not call it."""
+        self._give_back()
         if self.is_split and not self._is_paused:
             self._send(call=call, site=site)
             self._num_calls += 1
@@ -136,8 +151,8 @@ class Pauses:
                 self._timed_out_step = self._num_steps
                 self.worker.notices.warn(
                     f"the script reads its model at {self._site()}, but for {limit_s:.0f} s the other workers have"
-                    " neither trained nor ended, so it gets the parameters of its own group; call"
-                    " a barrier on all ranks after it",
+                    " neither trained nor ended, so it lacks the steps since the last merge; call a barrier on all"
+                    " ranks after it",
                     key=f"unmerged read at {self._site()}",
                     is_local=True,
                 )

@@ -18,7 +18,7 @@ BUDGETS = {
     "compression": 369,
     "coordinator": 2014,
     "core": 2089,
-    "ddp": 4313,
+    "ddp": 4323,
     "demo": 143,
     "embedding": 3065,
     "exchange": 812,
@@ -32,9 +32,9 @@ BUDGETS = {
     "runtime": 2034,
     "server": 1476,
     "telemetry": 2077,
-    "torch": 11756,
+    "torch": 11807,
     "transport": 1763,
-    "worker": 4005,
+    "worker": 4035,
 }
 """By folder of hpcps/; "." stands for the files at its top."""
 SLACK = 150

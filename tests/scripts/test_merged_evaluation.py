@@ -130,6 +130,68 @@ def test_readers_do_not_wait_for_workers_that_train_on(mode, readers, caplog):
     assert "neither trained nor ended" not in caplog.text
 
 
+def saved_values(model):
+    return torch.cat([each.flatten() for each in model.state_dict().values()])
+
+
+def evaluated_values(model):
+    with torch.no_grad():
+        model.eval()(DATA.tensors[0])
+    model.train()
+    return flat(model)
+
+
+def values_after_a_swap(model):
+    kept = copy.deepcopy(model.state_dict())
+    model.load_state_dict({name: torch.zeros_like(each) for name, each in kept.items()})
+    model.load_state_dict(kept)
+    return flat(model)
+
+
+@pytest.mark.parametrize("read", [saved_values, evaluated_values, values_after_a_swap])
+@pytest.mark.parametrize("place", ["before the step", "after the step", "between two steps of a batch"])
+def test_workers_that_read_while_others_train_get_the_last_merged_model(place, read):
+    def worker(job, readers):
+        def read_at(here):
+            if here == place and index == 5 and job.worker_index in readers:
+                found.extend([flat(model), read(model)])
+
+        model = make_model()
+        optimizer, train, _ = prepare(job, model)
+        found = []
+        for _ in job.epochs(1):
+            for index, (x, y) in enumerate(train):  # noqa: B007
+                read_at("before the step")
+                step(model, optimizer, x, y)
+                read_at("between two steps of a batch")
+                step(model, optimizer, x, y)
+                read_at("after the step")
+        return flat(model), *found
+
+    config = settings(merge=AT_ONCE)
+    first, _, third, _ = run_ranks(lambda job: worker(job, (0, 2)), num_workers=4, config=config).results
+    assert not torch.equal(first[1], third[1]) and torch.equal(first[2], third[2])
+    assert not torch.equal(first[2], flat(make_model()))
+    assert torch.equal(first[0], run_ranks(lambda job: worker(job, ()), num_workers=4, config=config).results[0][0])
+
+
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("read", [saved_values, evaluated_values])
+def test_all_workers_read_the_merged_model_before_they_train_on_a_batch(mode, read):
+    def worker(job):
+        model = make_model()
+        optimizer, train, _ = prepare(job, model)
+        for _ in job.epochs(1):
+            for index, (x, y) in enumerate(train):
+                if index == 5:
+                    found = read(model)
+                step(model, optimizer, x, y)
+        return found
+
+    first, *others = run_ranks(worker, num_workers=4, config=MODES[mode]).results
+    torch.testing.assert_close(others, [first] * 3, rtol=0, atol=0)
+
+
 @pytest.mark.parametrize("mode", MODES)
 def test_weights_that_are_swapped_in_for_an_evaluation_stay(mode):
     def worker(job):

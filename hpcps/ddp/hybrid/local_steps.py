@@ -48,7 +48,7 @@ class LocalSteps:
             and worker.num_workers > 1
             and not worker.config.capacity.purpose.stops_script
         )
-        self.pauses = Pauses(worker, merge=self._merge, end_pushes=self._end_pushes)
+        self.pauses = Pauses(worker, merge=self._merge, end_pushes=self._end_pushes, merger=self._merger)
         self._state: ModelState | None = None
         """That of the model, from its first training pass until `close`."""
         self._groups: Groups | None = None
@@ -176,6 +176,9 @@ class LocalSteps:
         if (site := self._divided.site) is not None:
             return f"the script divides one update among all workers, which exchange its parts at {site}"
         return self._optimizers.objection
+
+    def _merger(self) -> Merger | None:
+        return None if self._groups is None else self._groups.merger
 
     def _end_pushes(self) -> None:
         if self._groups is not None:

@@ -21,6 +21,7 @@ from hpcps.torch.intercept.sites import script_site
 from hpcps.torch.intercept.wait_patches import watch_collectives
 from hpcps.worker import pauses
 from hpcps.worker.context import WorkerContext
+from hpcps.worker.merger import Merger
 
 __all__ = ["Pauses"]
 
@@ -40,8 +41,15 @@ class Pauses(pauses.Pauses):
 
     _site = staticmethod(script_site)
 
-    def __init__(self, worker: WorkerContext, *, merge: Callable[[], bool], end_pushes: Callable[[], None]) -> None:
-        super().__init__(worker, merge=merge, end_pushes=end_pushes)
+    def __init__(
+        self,
+        worker: WorkerContext,
+        *,
+        merge: Callable[[], bool],
+        end_pushes: Callable[[], None],
+        merger: Callable[[], Merger | None],
+    ) -> None:
+        super().__init__(worker, merge=merge, end_pushes=end_pushes, merger=merger)
         self.collective_site: str | None = None
         self._has_unmerged_read = False
         """The script has read the model between the last forward pass and its backward pass."""

@@ -20,7 +20,7 @@ from torch.utils.hooks import RemovableHandle
 from hpcps.core.patching import patch
 from hpcps.torch.intercept.autograd import uncompiled
 
-__all__ = ["allow_global_hooks", "note_reads", "unwatched", "watch_reads"]
+__all__ = ["allow_global_hooks", "before_gradients", "note_reads", "unwatched", "watch_reads"]
 
 ReadWatcher: TypeAlias = Callable[[torch.nn.Module, str], None]
 
@@ -31,6 +31,7 @@ _METHODS = ("state_dict", "load_state_dict", "named_parameters", "train", "_appl
 class _Watchers(threading.local):
     current: ReadWatcher | None = None
     hook: RemovableHandle | None = None
+    once: Callable[[], None] | None = None
     note: weakref.WeakMethod[Callable[[torch.nn.Module], None]] | None = None
 
 
@@ -44,11 +45,16 @@ def watch_reads(watcher: ReadWatcher | None) -> None:
     """
     if _watchers.hook is not None:
         _watchers.hook.remove()
-    _watchers.current = None
+    _watchers.current = _watchers.once = None
     if watcher is not None:
         _watchers.current = uncompiled(watcher)
         _watchers.hook = register_module_forward_pre_hook(_before_forward)
         _install()
+
+
+def before_gradients(call: Callable[[], None] | None) -> None:
+    """Call a function before this watched thread's next forward pass with gradients; None cancels that."""
+    _watchers.once = call
 
 
 @contextlib.contextmanager
@@ -86,8 +92,13 @@ def allow_global_hooks() -> None:
 
 
 def _before_forward(module: torch.nn.Module, _: object) -> None:
-    if not (torch.compiler.is_compiling() or torch.is_grad_enabled() or _watchers.current is None):
+    if torch.compiler.is_compiling() or _watchers.current is None:
+        return
+    if not torch.is_grad_enabled():
         _watchers.current(module, "forward")
+    elif _watchers.once is not None:
+        call, _watchers.once = _watchers.once, None
+        call()
 
 
 def _watched(original: Callable[..., Any], name: str) -> Callable[..., Any]:

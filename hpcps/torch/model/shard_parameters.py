@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import math
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -154,6 +154,27 @@ class ShardParameters:
             for tensor in (param, *self._copies.of(param)):
                 change_piece_(tensor, piece, given, _add)
 
+    def lend(self, shards: Iterable[tuple[Shard, Array]], skipped: Collection[int]) -> Callable[[], None]:
+        """Replace the values of all parameters but some, until the returned function is called.
+
+        That function restores the bits. It carries a small edit over, such as the rounding of a change that the script
+        has undone, and keeps a large one, such as loaded weights.
+        """
+        params = {index: param for index, param in enumerate(self._params) if index not in skipped}
+        own = [_on_host(param) for param in params.values()]
+        for piece, given in (each for shard, values in shards for each in _pieces(shard, values)):
+            if piece.tensor in params:
+                change_piece_(params[piece.tensor], piece, given, torch.Tensor.copy_)
+        lent = [_on_host(param) for param in params.values()]
+
+        def restore() -> None:
+            for param, before, given in zip(params.values(), own, lent, strict=True):
+                edit = param.data.cpu() - given
+                if edit.norm() < before.dist(given):
+                    param.data.copy_(before.where(edit == 0, before + edit))
+
+        return restore
+
     @contextmanager
     def merging(self, shard: Shard) -> Iterator[None]:
         """Remember a merge for `check_merges`, unless only torch's code changes the parameters: it keeps no copy."""
@@ -218,6 +239,10 @@ class ShardParameters:
         chosen = self._params[:: max(1, len(self._params) // _SAMPLED_TENSORS)]
         rows = [param.data[(0,) * (param.dim() - 1)] for param in chosen if param.numel()]
         return [row.reshape(-1)[:_SAMPLED_VALUES] for row in rows]
+
+
+def _on_host(param: torch.Tensor) -> torch.Tensor:
+    return param.data.to("cpu", copy=True)
 
 
 def _pieces(shard: Shard, values: Array) -> list[tuple[Piece, torch.Tensor]]:

@@ -13,10 +13,11 @@ import torch
 
 from hpcps.protocol.batch_messages import Pause
 from hpcps.protocol.control_wire import encode_control
-from hpcps.torch.intercept.read_patches import watch_reads
+from hpcps.torch.intercept.read_patches import before_gradients, watch_reads
 from hpcps.torch.intercept.sites import script_site
 from hpcps.torch.model.trained_model import TrainedModel
 from hpcps.worker.context import WorkerContext
+from hpcps.worker.merger import Merger
 from hpcps.worker.pauses import Pauses
 
 __all__ = ["MergedReads"]
@@ -36,14 +37,17 @@ class MergedReads(Pauses):
         *,
         merge: Callable[[], bool],
         end_pushes: Callable[[], None],
+        merger: Callable[[], Merger | None],
     ) -> None:
-        super().__init__(worker, merge=merge, end_pushes=end_pushes)
+        super().__init__(worker, merge=merge, end_pushes=end_pushes, merger=merger)
         self._models = models
         self._trained: set[torch.nn.Module] = set()
         self._classes = {type(model.module) for model in models}
         """Another module of such a class may be a moving average, which merges cover too."""
         self._is_counted = False
         """The current batch is among the steps."""
+        self._is_fetched = False
+        """The script has its batch and has not trained on it. A forward pass without gradients belongs to the step."""
         self._asked_step = -1
         self._passed: Pause | None = None
         worker.client.control.register(Pause, self._on_question)
@@ -57,6 +61,23 @@ class MergedReads(Pauses):
             modules = (each for model in self._models for each in model.module.modules())
             self._trained = {each for each in modules if not ids.isdisjoint(map(id, each.parameters()))}
             watch_reads(self._on_method if is_split else None)
+
+    def begin_batch(self) -> None:
+        """Run before the script gets a batch. It may save or evaluate its model before it trains on that."""
+        if self.is_split:
+            self.end_pass()
+            self._is_fetched = True
+            before_gradients(self.begin_pass)
+
+    def begin_pass(self, *, may_be_last: bool = False) -> None:
+        self._is_fetched = False
+        before_gradients(None)
+        super().begin_pass(may_be_last=may_be_last)
+
+    def end_pass(self) -> None:
+        if self._is_fetched:  # the script has left its loop
+            self.begin_pass()
+        super().end_pass()
 
     def after_step(self) -> None:
         """Run when all optimizers have stepped."""
@@ -75,7 +96,9 @@ class MergedReads(Pauses):
 
     def let_others_read(self) -> None:
         """Run before the group ends a batch that the script has left by ``break``, which would pass the readers."""
-        if self._is_watching and self._may_merge:
+        if self._is_fetched:
+            self.begin_pass()
+        elif self._is_watching and self._may_merge:
             self._pause(wants_merge=False)
 
     def note_merged(self) -> None:
@@ -90,6 +113,8 @@ class MergedReads(Pauses):
             self._enter(call)
 
     def _on_method(self, module: torch.nn.Module, method: str) -> None:
+        if self._is_fetched and method == "forward":
+            return
         if method in _METHODS and self._is_watching and self._may_merge:
             # The forward pass of a wrapper calls that of the model.
             parts = [module] if method == "forward" else list(module.modules())
@@ -98,6 +123,8 @@ class MergedReads(Pauses):
                 self._is_merged = is_trained
             elif is_trained or (method != "forward" and any(type(each) in self._classes for each in parts)):
                 self.on_read()
+                if not self._is_fetched:  # a script may have no loader, or several steps in a batch
+                    before_gradients(self._give_back)
 
     def _on_question(self, question: Pause) -> None:
         self._asked_step = max(self._asked_step, question.step)

@@ -32,6 +32,7 @@ from hpcps.torch.update.on_servers import ServerUpdate
 from hpcps.torch.update.site import UpdateSite
 from hpcps.worker.columns import Fields
 from hpcps.worker.context import WorkerContext
+from hpcps.worker.merger import Merger
 from hpcps.worker.step_state import EMPTY_DENSITY, Phase
 
 __all__ = ["Steps"]
@@ -93,7 +94,9 @@ class Steps:
         )
         self.assigned = AssignedGradients(self.gradients, self.models, worker)
         self.micro_loops = MicroLoops(worker, self.gradients, is_auto=all(each.loss == "auto" for each in models))
-        self.reads = MergedReads(worker, self.models, merge=self._merge_for_reader, end_pushes=self._end_pushes)
+        self.reads = MergedReads(
+            worker, self.models, merge=self._merge_for_reader, end_pushes=self._end_pushes, merger=self._merger
+        )
         self._keep_sparse()
 
     # --- called by DistributedOptimizer ----------------------------------------------------------------
@@ -244,6 +247,7 @@ class Steps:
     def begin_batch(self) -> None:
         """Run before the script gets a training batch."""
         self.assigned.begin_batch()
+        self.reads.begin_batch()
 
     def end_batch(self, gradients_before: int) -> None:
         """End a batch. If `num_gradients` has not grown since it began, all members must have skipped it."""
@@ -339,6 +343,9 @@ class Steps:
         self._client.end_of_data()
         self.merge_groups()
         return True
+
+    def _merger(self) -> Merger | None:
+        return local.merger if (local := self.site.local) else None
 
     def _end_pushes(self) -> None:
         if local := self.site.local:

@@ -342,11 +342,24 @@ def test_the_log_says_that_rows_move_between_groups_of_unequal_speed():
 
 
 @pytest.mark.slow
-def test_a_checkpoint_of_the_first_rank_in_mid_training_warns_that_it_holds_one_group():
-    found = run(
-        lambda rank: train(rank, after_step=lambda rank, model, n: n == 15 and rank.index == 0 and model.state_dict())
-    )
-    assert "it gets the parameters of its own group" in found.notes
+@pytest.mark.parametrize("max_delay_frac", [0, 0.5])
+def test_ranks_that_read_while_others_train_get_the_last_merged_model(max_delay_frac):
+    def script(rank, readers):
+        def save(rank, model, number):
+            if number == 15 and rank.index in readers:
+                own = unwatched(model)
+                saved[rank.index] = own, torch.cat([each.flatten() for each in model.state_dict().values()])
+
+        return flat(train(rank, after_step=save))
+
+    saved = {}
+    same = partial(run, merge={"max_delay_frac": max_delay_frac})
+    found = same(partial(script, readers=(0, 2)))
+    assert "it gets the last merged model" in found.notes
+    assert not torch.equal(saved[0][0], saved[2][0]) and not torch.equal(*saved[0])
+    if not max_delay_frac:  # otherwise timing decides when a group takes a response
+        assert torch.equal(saved[0][1], saved[2][1])
+        assert torch.equal(found.results[0], same(partial(script, readers=())).results[0])
 
 
 @pytest.mark.slow
