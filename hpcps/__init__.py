@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, TypeVar
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
+    from hpcps.datasets.hdf5.dataset import HDF5Dataset
     from hpcps.runtime.job import Job
-    from hpcps.torch.hdf5.dataset import HDF5Dataset
 
 __all__ = ["HDF5Dataset", "__version__", "init", "run"]
 
@@ -84,7 +84,7 @@ if not TYPE_CHECKING:  # hidden, or type checkers would accept any attribute of 
 
     def __getattr__(name: str) -> object:
         if name == "HDF5Dataset":  # imported lazily, because it needs torch
-            from hpcps.torch.hdf5.dataset import HDF5Dataset
+            from hpcps.datasets.hdf5.dataset import HDF5Dataset
 
             return HDF5Dataset
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -34,7 +34,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def _force_servers(monkeypatch: pytest.MonkeyPatch) -> None:
-    from hpcps.torch.update import site as update_site
+    from hpcps.engine.update import site as update_site
 
     place = update_site.place_optimizer
     monkeypatch.setattr(
@@ -76,7 +76,7 @@ def _own_compiler() -> Iterator[None]:
     """Step timing reads the compiler's state, which one test's ``torch.compile`` must not leave to the next."""
     yield
     if "torch._dynamo.eval_frame" in sys.modules:
-        from hpcps.torch.intercept.compiler import count_graphs
+        from hpcps.engine.intercept.compiler import count_graphs
 
         if count_graphs() is not None:
             sys.modules["torch"].compiler.reset()

@@ -18,10 +18,10 @@ from hpcps.checkpoint.saved_table import SavedTable, saved_tables
 from hpcps.checkpoint.sorted_rows import merge_keyed, merge_matrix, sorted_runs
 from hpcps.core.names import plain_name
 from hpcps.core.units import format_bytes
+from hpcps.engine.state.optimizer_state import join_optimizer_state
+from hpcps.engine.state.serialization import unpack_tree
 from hpcps.errors import StorageError
 from hpcps.protocol.table_spec import ANY_ID
-from hpcps.torch.state.optimizer_state import join_optimizer_state
-from hpcps.torch.state.serialization import unpack_tree
 from hpcps.worker.client import Array
 
 __all__ = ["describe_modules", "insert_tables", "read_states", "table_matrix", "table_prefixes", "write_states"]

@@ -13,8 +13,8 @@ from typing import Any
 import torch
 
 from hpcps.core.instances import subclasses
+from hpcps.engine.state.undo import walk
 from hpcps.errors import ConfigError
-from hpcps.torch.state.undo import walk
 
 __all__ = ["NOT_RESTORED", "check_hyperparameters", "check_schedulers", "list_hyperparameters"]
 

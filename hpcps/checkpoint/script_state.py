@@ -22,13 +22,11 @@ from hpcps.checkpoint.staging import ShardStage
 from hpcps.checkpoint.update_state import ModelState, publish_edits, restore_update, save_update
 from hpcps.checkpoint.warm_start import WarmStart
 from hpcps.core.names import plain_name
-from hpcps.errors import ConfigError
-from hpcps.kernels import checksum
-from hpcps.torch.device.rng import WorkerRng, read_random, write_random
-from hpcps.torch.gradient.hooks import StepHooks
-from hpcps.torch.model.trained_model import State, TrainedModel
-from hpcps.torch.state.serialization import pack_tree, unpack_tree
-from hpcps.torch.state.stateful import (
+from hpcps.engine.device.rng import WorkerRng, read_random, write_random
+from hpcps.engine.gradient.hooks import StepHooks
+from hpcps.engine.model.trained_model import State, TrainedModel
+from hpcps.engine.state.serialization import pack_tree, unpack_tree
+from hpcps.engine.state.stateful import (
     MAX_SMALL_ITEMS,
     check_stateful,
     hold_dict,
@@ -41,8 +39,10 @@ from hpcps.torch.state.stateful import (
     with_types_of,
     write_state,
 )
-from hpcps.torch.state.undo import Undo, assign_
-from hpcps.torch.step.steps import Steps
+from hpcps.engine.state.undo import Undo, assign_
+from hpcps.engine.step.steps import Steps
+from hpcps.errors import ConfigError
+from hpcps.kernels import checksum
 
 __all__ = ["RngState", "ScriptState", "SnapshotHooks"]
 

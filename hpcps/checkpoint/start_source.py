@@ -21,11 +21,11 @@ from hpcps.checkpoint.keyed_rows import ENTRIES, KeyedRows, row_chunks
 from hpcps.checkpoint.messages import StartEntry, StartRequest, StartResult
 from hpcps.checkpoint.reader import CheckpointReader
 from hpcps.checkpoint.saved_table import Chunk, SavedTable, saved_tables
+from hpcps.engine.server.rules import restore_numbers_
+from hpcps.engine.state.serialization import pack_tree, unpack_tree
 from hpcps.errors import ConfigError, HpcpsError, StorageError
 from hpcps.protocol.table_spec import ANY_ID
 from hpcps.protocol.update_rule import RuleSpec
-from hpcps.torch.server.rules import restore_numbers_
-from hpcps.torch.state.serialization import pack_tree, unpack_tree
 
 __all__ = ["answer_start", "state_kind"]
 

@@ -18,19 +18,19 @@ import msgspec
 from hpcps.checkpoint.reader import file_layout
 from hpcps.checkpoint.staging import ShardStage
 from hpcps.core.names import plain_name
+from hpcps.engine.model.shard_parameters import ShardParameters
+from hpcps.engine.reduce.chunk_reducer import Residuals
+from hpcps.engine.server.rules import restore_numbers_
+from hpcps.engine.state.extra_state import read_extra_state, write_extra_state
+from hpcps.engine.state.serialization import pack_tree
+from hpcps.engine.state.undo import Undo
+from hpcps.engine.step.steps import Steps
+from hpcps.engine.update.local_steps import LocalUpdate
+from hpcps.engine.update.on_servers import ServerUpdate
+from hpcps.engine.update.on_workers import WorkerUpdate
+from hpcps.engine.update.state_transfer import StateTransfer, shard_range
 from hpcps.errors import ConfigError
 from hpcps.protocol.messages import PUSH_RESIDUAL, RESIDUAL, VALUES
-from hpcps.torch.model.shard_parameters import ShardParameters
-from hpcps.torch.reduce.chunk_reducer import Residuals
-from hpcps.torch.server.rules import restore_numbers_
-from hpcps.torch.state.extra_state import read_extra_state, write_extra_state
-from hpcps.torch.state.serialization import pack_tree
-from hpcps.torch.state.undo import Undo
-from hpcps.torch.step.steps import Steps
-from hpcps.torch.update.local_steps import LocalUpdate
-from hpcps.torch.update.on_servers import ServerUpdate
-from hpcps.torch.update.on_workers import WorkerUpdate
-from hpcps.torch.update.state_transfer import StateTransfer, shard_range
 from hpcps.worker.client import Array
 from hpcps.worker.server_state import download_shards, upload_values
 from hpcps.worker.training_loop import TrainingLoop

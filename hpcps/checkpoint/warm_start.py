@@ -22,11 +22,11 @@ from hpcps.checkpoint.messages import StartEntry, StartRequest, StartResult
 from hpcps.checkpoint.start_source import state_kind
 from hpcps.checkpoint.update_state import publish_values
 from hpcps.core.units import counted
+from hpcps.engine.state.extra_state import read_extra_state, write_extra_state
+from hpcps.engine.state.serialization import unpack_tree
+from hpcps.engine.step.steps import Steps
+from hpcps.engine.update.local_steps import LocalUpdate
 from hpcps.errors import ConfigError
-from hpcps.torch.state.extra_state import read_extra_state, write_extra_state
-from hpcps.torch.state.serialization import unpack_tree
-from hpcps.torch.step.steps import Steps
-from hpcps.torch.update.local_steps import LocalUpdate
 
 __all__ = ["WarmStart"]
 

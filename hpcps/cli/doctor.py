@@ -152,9 +152,9 @@ def _examine(environ: Mapping[str, str], *, launcher: str) -> RankHealth:
     cpus, cores, num_cores = probes.cpu_layout(environ)
     speeds, ports = probes.interfaces()
     disk = os.statvfs("/dev/shm") if os.path.isdir("/dev/shm") else None
-    torch = query("software", "torch", "torch.device.info", "torch_versions", {})
-    gpus, gpu_kinds = query("GPUs", "torch", "torch.device.info", "gpus", ((), ())) if torch else ((), ())
-    missing = query("GPUs", "torch", "torch.device.info", "missing_kernels", []) if gpus else []
+    torch = query("software", "torch", "engine.device.info", "torch_versions", {})
+    gpus, gpu_kinds = query("GPUs", "torch", "engine.device.info", "gpus", ((), ())) if torch else ((), ())
+    missing = query("GPUs", "torch", "engine.device.info", "missing_kernels", []) if gpus else []
     errors += [("GPUs", sentence) for sentence in missing]
     if torch:
         errors += [("software", sentence) for sentence in probes.missing_targets()]

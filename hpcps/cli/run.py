@@ -208,7 +208,7 @@ def _patch_torch(program: Sequence[str]) -> None:
 
 def _seed() -> None:
     """Make a script that sets no seed start alike in both runs of ``hpcps compare``, and differently on each rank."""
+    from hpcps.engine.device.rng import seed_all
     from hpcps.launch.environment import launched_rank
-    from hpcps.torch.device.rng import seed_all
 
     seed_all(launched_rank(os.environ) or 0)

@@ -42,7 +42,7 @@ class Encoded(NamedTuple):
 
 
 class Device(Protocol):
-    """The codecs on a GPU, which `hpcps.torch` implements. Work is queued on the calling thread's current stream."""
+    """The codecs on a GPU, which `hpcps.engine` implements. Work is queued on the calling thread's current stream."""
 
     @property
     def enter(self) -> Callable[[Bytes], Any]:

@@ -25,14 +25,14 @@ from hpcps.ddp.gradients.models import Model, Models, ModelState, objection
 from hpcps.ddp.gradients.reduction import Reduction, is_scaled, needs_torch
 from hpcps.ddp.hybrid.local_steps import LocalSteps
 from hpcps.ddp.mail import Mail
+from hpcps.engine.device.devices import is_capturing
+from hpcps.engine.intercept.autograd import at_end_of_backward, uncompiled
+from hpcps.engine.intercept.sites import script_site
+from hpcps.engine.nested import leading_length
+from hpcps.engine.sharded.model import ShardedModel
+from hpcps.engine.step.first_gradient import FirstGradient
 from hpcps.errors import DataError
 from hpcps.runtime.job import Job
-from hpcps.torch.device.devices import is_capturing
-from hpcps.torch.intercept.autograd import at_end_of_backward, uncompiled
-from hpcps.torch.intercept.sites import script_site
-from hpcps.torch.nested import leading_length
-from hpcps.torch.sharded.model import ShardedModel
-from hpcps.torch.step.first_gradient import FirstGradient
 from hpcps.worker.interfaces import LoopHooks
 
 __all__ = ["Session"]

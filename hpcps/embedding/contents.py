@@ -19,11 +19,11 @@ from hpcps.embedding.cache import CachedRows
 from hpcps.embedding.lookups import Lookups
 from hpcps.embedding.optimizers import state_dim
 from hpcps.embedding.specs import TrainedTable
+from hpcps.engine.gradient.hooks import StepHooks
+from hpcps.engine.step.steps import Steps
 from hpcps.errors import ConfigError, DataError
 from hpcps.kernels import checksum
 from hpcps.protocol.table_spec import ANY_ID
-from hpcps.torch.gradient.hooks import StepHooks
-from hpcps.torch.step.steps import Steps
 from hpcps.worker.training_loop import TrainingLoop
 
 __all__ = ["TableContents"]

@@ -10,9 +10,9 @@ import numpy as np
 from hpcps.embedding.client import Ids, RowClient
 from hpcps.embedding.specs import TrainedTable
 from hpcps.embedding.weight import is_gradient_cleared, mark_gradient
-from hpcps.torch.gradient.group import GroupGradients
-from hpcps.torch.gradient.hooks import GradientHooks
-from hpcps.torch.gradient.values import has_values
+from hpcps.engine.gradient.group import GroupGradients
+from hpcps.engine.gradient.hooks import GradientHooks
+from hpcps.engine.gradient.values import has_values
 from hpcps.worker.client import Array, RequestHandle
 
 __all__ = ["RowGradients"]

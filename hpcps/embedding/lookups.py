@@ -22,10 +22,10 @@ import torch
 
 from hpcps import kernels
 from hpcps.embedding.client import Ids, Request, RowClient
+from hpcps.engine.gradient.hooks import LoaderBatch
+from hpcps.engine.nested import tensors_in
 from hpcps.errors import ConfigError
 from hpcps.protocol.table_spec import ANY_ID
-from hpcps.torch.gradient.hooks import LoaderBatch
-from hpcps.torch.nested import tensors_in
 from hpcps.worker.client import Array
 from hpcps.worker.step_metrics import StepMetrics
 

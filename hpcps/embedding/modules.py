@@ -21,10 +21,10 @@ from hpcps.embedding.banks import NO_IDS
 from hpcps.embedding.client import Ids
 from hpcps.embedding.lookups import Lookups, UniqueIds, host_ids
 from hpcps.embedding.state import GradientSink, TableState
+from hpcps.engine.device.devices import accelerator
+from hpcps.engine.intercept.autograd import uncompiled
 from hpcps.errors import ConfigError, DataError
 from hpcps.protocol.table_spec import ANY_ID
-from hpcps.torch.device.devices import accelerator
-from hpcps.torch.intercept.autograd import uncompiled
 from hpcps.worker.client import Array
 
 __all__ = ["ServerEmbedding", "ServerEmbeddingBag", "ServerTable", "request_rows"]

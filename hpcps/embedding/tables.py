@@ -24,9 +24,9 @@ from hpcps.embedding.gradients import RowGradients
 from hpcps.embedding.specs import TrainedTable, check_settings
 from hpcps.embedding.state import GradientSink, TableState
 from hpcps.embedding.weight import TableWeight
+from hpcps.engine.gradient.hooks import LoaderBatch
+from hpcps.engine.step.steps import Steps
 from hpcps.errors import ConfigError, DataError
-from hpcps.torch.gradient.hooks import LoaderBatch
-from hpcps.torch.step.steps import Steps
 from hpcps.worker.training_loop import TrainingLoop
 
 __all__ = ["Tables"]

@@ -21,8 +21,8 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_map_only
 
+from hpcps.engine.nested import tensors_in
 from hpcps.errors import ConfigError
-from hpcps.torch.nested import tensors_in
 
 __all__ = ["Initializer", "TableFacts", "TableWeight", "guard", "initial_std", "is_gradient_cleared", "mark_gradient"]
 

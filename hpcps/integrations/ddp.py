@@ -16,10 +16,10 @@ from hpcps.ddp.micro.steps import ddp_of, run_step
 from hpcps.ddp.session import Session
 from hpcps.ddp.startup.join import join
 from hpcps.ddp.startup.unchanged import install
+from hpcps.engine.intercept.autograd import uncompiled
 from hpcps.errors import ConfigError
 from hpcps.launch.environment import launcher_hint
 from hpcps.runtime.process import PROCESS
-from hpcps.torch.intercept.autograd import uncompiled
 
 __all__ = ["balance", "gather", "micro_batches", "weighted"]
 

@@ -69,9 +69,9 @@ class RankContext:
 
 def run_server(context: RankContext) -> None:
     """Build this rank's server, and serve until the job ends."""
+    from hpcps.engine.device.devices import device_name
+    from hpcps.engine.server.on_device import responses_on, rules_on
     from hpcps.runtime.features import make_features
-    from hpcps.torch.device.devices import device_name
-    from hpcps.torch.server.on_device import responses_on, rules_on
 
     config = context.config
     roles = context.roles
@@ -116,7 +116,7 @@ def run_server(context: RankContext) -> None:
 
 def build_worker(context: RankContext) -> Job:
     """Build this rank's worker, and return the job for the script."""
-    from hpcps.torch.device.devices import device_name
+    from hpcps.engine.device.devices import device_name
 
     process = context.process
     channel = context.channel
@@ -145,9 +145,9 @@ def build_single_process(
     process: ProcessState, config: RunConfig, *, roles: Roles, events: EventLog, progress: ProgressMeter
 ) -> Job:
     """Build a server and a worker in this process, with no MPI, thread or copy between them."""
+    from hpcps.engine.device.devices import device_name
+    from hpcps.engine.server.on_device import rules_on
     from hpcps.runtime.features import make_features
-    from hpcps.torch.device.devices import device_name
-    from hpcps.torch.server.on_device import rules_on
 
     server_end, worker_end = (
         Channel(transport, servers=roles.servers, workers=roles.workers, deadline_s=config.comm.deadline_s)
@@ -193,9 +193,9 @@ def build_single_process(
 
 def _register(process: ProcessState, job: Job) -> Job:
     """Make the job the current one of the process, and start measuring its device memory and compilations."""
-    from hpcps.torch.device.devices import memory_meter, oom_counter
-    from hpcps.torch.device.info import warn_of_missing_kernels
-    from hpcps.torch.intercept.compiler import count_graphs
+    from hpcps.engine.device.devices import memory_meter, oom_counter
+    from hpcps.engine.device.info import warn_of_missing_kernels
+    from hpcps.engine.intercept.compiler import count_graphs
 
     process.job = job
     process.has_joined = True

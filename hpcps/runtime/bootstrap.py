@@ -165,7 +165,7 @@ def _replica_holders(world: World) -> list[str]:
 
 def _start_mpi(process: ProcessState, hint: LauncherHint, resolved: Resolved, *, version: str) -> World:
     """Start MPI, and check that all ranks have the same software and settings. Collective: all ranks."""
-    from hpcps.torch.device.devices import gpu_identities
+    from hpcps.engine.device.devices import gpu_identities
 
     python = ".".join(platform.python_version_tuple()[:2])
     torch = importlib.metadata.version("torch").partition("+")[0]  # CPU and GPU hosts may have different builds
@@ -294,7 +294,7 @@ def _open_events(
 
 def _set_threads(world: World) -> None:
     """Set the thread counts of the kernels and of torch to this rank's part of the cores."""
-    from hpcps.torch.device.devices import use_threads
+    from hpcps.engine.device.devices import use_threads
 
     facts = world.ranks[world.rank]
     others = [each.cpus for rank, each in enumerate(world.ranks) if each.host == facts.host and rank != world.rank]

@@ -18,11 +18,11 @@ from hpcps.embedding.convert.model import SUMMARIES
 from hpcps.embedding.server import RowServer
 from hpcps.embedding.specs import adopt_weights, find_tables, note_job
 from hpcps.embedding.tables import Tables
+from hpcps.engine.model.trained_model import TrainedModel
+from hpcps.engine.step.steps import Steps
 from hpcps.runtime.job import Job
 from hpcps.server.context import ServerContext
 from hpcps.server.feature import Feature
-from hpcps.torch.model.trained_model import TrainedModel
-from hpcps.torch.step.steps import Steps
 
 __all__ = ["StepFeatures", "make_features", "prepare_model"]
 

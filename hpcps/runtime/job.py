@@ -265,7 +265,7 @@ class Job:
         Raises:
             DataError: the shapes differ after the first dimension.
         """
-        from hpcps.torch.metrics.gather import gather_tensors
+        from hpcps.engine.metrics.gather import gather_tensors
 
         return gather_tensors(self.loop, values, device=self.device)
 
@@ -275,7 +275,7 @@ class Job:
 
     def _sync_metrics(self) -> None:
         """Let this thread's torchmetrics objects use the job while it is open."""
-        from hpcps.torch.metrics.metric_sync import sync_metrics_over
+        from hpcps.engine.metrics.metric_sync import sync_metrics_over
 
         sync_metrics_over(None if self._closed else self.loop)
 

@@ -8,19 +8,19 @@ from collections.abc import Sequence
 import torch
 
 from hpcps.core.emulation import Emulation
+from hpcps.engine.device.precision import choose_precision
+from hpcps.engine.gradient.hooks import StepHooks
+from hpcps.engine.model.portability import check_max_norm, for_servers
+from hpcps.engine.model.trained_model import Sharding, TrainedModel, describe_model
+from hpcps.engine.step.first_gradient import FirstGradient
+from hpcps.engine.step.own_batches import OwnBatches
+from hpcps.engine.step.steps import Steps
+from hpcps.engine.step.sync_batch_norm import SyncBatchNorms
+from hpcps.engine.update.site import UpdateSite
 from hpcps.errors import ConfigError
 from hpcps.policy.optimizer_place import OptimizerFacts, place_optimizer
 from hpcps.runtime.features import StepFeatures, prepare_model
 from hpcps.runtime.job import Job
-from hpcps.torch.device.precision import choose_precision
-from hpcps.torch.gradient.hooks import StepHooks
-from hpcps.torch.model.portability import check_max_norm, for_servers
-from hpcps.torch.model.trained_model import Sharding, TrainedModel, describe_model
-from hpcps.torch.step.first_gradient import FirstGradient
-from hpcps.torch.step.own_batches import OwnBatches
-from hpcps.torch.step.steps import Steps
-from hpcps.torch.step.sync_batch_norm import SyncBatchNorms
-from hpcps.torch.update.site import UpdateSite
 
 __all__ = ["add_model"]
 

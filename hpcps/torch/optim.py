@@ -14,8 +14,8 @@ from typing import Any
 import torch
 from torch.optim.optimizer import ParamsT
 
+from hpcps.engine.model.trained_model import restore_dtypes_
 from hpcps.errors import ConfigError
-from hpcps.torch.model.trained_model import restore_dtypes_
 
 __all__ = ["FTRL", "RowWiseAdagrad"]
 

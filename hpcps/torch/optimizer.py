@@ -1,6 +1,6 @@
 """``DistributedOptimizer``: wraps a torch optimizer so that it steps with the gradient of all workers.
 
-This is the public face of ``torch/step/steps.py``.
+This is the public face of ``engine/step/steps.py``.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ from typing import Any, Literal, cast
 import torch
 
 from hpcps.core.patching import patch
+from hpcps.engine.intercept.autograd import uncompiled
+from hpcps.engine.model.broadcast import broadcast_tensors
+from hpcps.engine.model.trained_model import Sharding, State, TrainedModel
+from hpcps.engine.server.rules import needs_unsplit
+from hpcps.engine.state.optimizer_state import check_shapes
+from hpcps.engine.step.steps import Steps
 from hpcps.errors import ConfigError, DataError
 from hpcps.runtime.job import Job
 from hpcps.runtime.models import add_model
-from hpcps.torch.intercept.autograd import uncompiled
-from hpcps.torch.model.broadcast import broadcast_tensors
-from hpcps.torch.model.trained_model import Sharding, State, TrainedModel
-from hpcps.torch.server.rules import needs_unsplit
-from hpcps.torch.state.optimizer_state import check_shapes
-from hpcps.torch.step.steps import Steps
 
 __all__ = ["DistributedOptimizer"]
 

@@ -36,7 +36,7 @@ class Contribution:
 
 
 class Stepper(Protocol):
-    """What `TrainingLoop` and `Job` call of ``hpcps.torch.step.steps.Steps``, which documents the methods."""
+    """What `TrainingLoop` and `Job` call of ``hpcps.engine.step.steps.Steps``, which documents the methods."""
 
     @property
     def num_gradients(self) -> int: ...

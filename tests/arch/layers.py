@@ -29,67 +29,52 @@ MAY_IMPORT = {
     " comm.channel comm.link_probes comm.tracing",
     "server": "kernels policy telemetry compression protocol comm.channel comm.tracing coordinator.service"
     " coordinator.progress_meter",
-    "torch.nested": "",
-    "torch.intercept": "torch.nested",
-    "torch.hdf5": "",
-    "torch.files": "kernels",
-    "torch.device": "kernels compression worker",
-    "torch.state": "protocol worker torch.intercept torch.device",
-    "torch.metrics": "worker torch.intercept torch.state",
-    "torch.sharded": "torch.intercept",
-    "torch.server": "kernels compression protocol torch.device",
-    "torch.model": "kernels protocol worker torch.intercept torch.device torch.state torch.server",
-    "torch.reduce": "kernels compression worker torch.device torch.model",
-    "torch.loss": "worker torch.intercept torch.device torch.reduce",
-    "torch.gradient": "worker torch.intercept torch.device torch.reduce torch.loss",
-    "torch.update": "kernels policy compression protocol worker torch.device torch.state torch.server torch.model"
-    " torch.reduce torch.intercept torch.gradient",
-    "torch.step": "protocol worker torch.nested torch.intercept torch.device torch.model torch.gradient torch.update",
-    "checkpoint": "kernels files protocol comm.channel coordinator worker server torch.device torch.state"
-    " torch.server torch.model torch.reduce torch.gradient torch.update torch.step",
-    "embedding": "kernels policy compression protocol comm.channel worker server torch.intercept torch.device"
-    " torch.nested torch.gradient torch.step checkpoint.reader checkpoint.saved_table"
+    "datasets": "kernels",
+    "engine": "kernels policy compression protocol worker",
+    "checkpoint": "kernels files protocol comm.channel coordinator worker server engine.device engine.state"
+    " engine.server engine.model engine.reduce engine.gradient engine.update engine.step",
+    "embedding": "kernels policy compression protocol comm.channel worker server engine.intercept engine.device"
+    " engine.nested engine.gradient engine.step checkpoint.reader checkpoint.saved_table"
     " checkpoint.keyed_rows checkpoint.sorted_rows",
     "forecast": "policy telemetry compression.rules coordinator.cluster_facts",
     "runtime": "kernels policy transport launch telemetry comm coordinator.progress_meter worker server"
-    " torch.intercept torch.device torch.server torch.model torch.gradient torch.update torch.step"
-    " torch.metrics checkpoint embedding",
-    "torch.data": "policy protocol worker torch.hdf5 torch.device torch.state torch.gradient torch.step"
-    " torch.files runtime.job kernels",
-    "root": "torch.hdf5 runtime",
-    "torch": "embedding.convert embedding.modules runtime.job runtime.models root",
+    " engine.intercept engine.device engine.server engine.model engine.gradient engine.update engine.step"
+    " engine.metrics checkpoint embedding",
+    "root": "datasets.hdf5 runtime",
+    "torch": "kernels policy protocol worker datasets engine embedding.convert embedding.modules runtime.job"
+    " runtime.models root",
     "ddp": "policy.dealing exchange.planner comm.channel launch.programs protocol"
-    " worker torch runtime.job runtime.process"
+    " worker engine runtime.job runtime.process"
     " runtime.failures runtime.interpreter runtime.process_groups root",
-    "integrations": "launch.environment torch.intercept runtime.process ddp",
+    "integrations": "launch.environment engine.intercept runtime.process ddp",
     "demo": "runtime.job torch",
-    "cli": "kernels transport launch telemetry protocol comm worker torch.device.rng checkpoint forecast runtime root"
+    "cli": "kernels transport launch telemetry protocol comm worker engine.device.rng checkpoint forecast runtime root"
     " ddp demo",
     "__main__": "cli",
 }
-"""The layers from the bottom up, and what each may import besides itself, ``EVERYWHERE`` and the standard library.
+"""The packages from the bottom up, and what each may import besides itself, ``EVERYWHERE`` and the standard library."""
 
-``torch`` is the front end, with all its subpackages; each of those is a layer of its own.
-"""
+ENGINE = "nested intercept device state metrics sharded server model reduce loss gradient update step".split()  # noqa: SIM905
+"""The parts of ``engine``, from the bottom up."""
 
 LIBRARIES = {
     "mpi4py": "transport",
     "torch": "checkpoint.keyed_rows checkpoint.export_file"
     " checkpoint.warm_start checkpoint.start_source checkpoint.increments checkpoint.hyperparameters"
-    " torch ddp integrations demo embedding.modules embedding.specs"
+    " datasets engine torch ddp integrations demo embedding.modules embedding.specs"
     " embedding.lookups"
     " embedding.tables embedding.weight embedding.contents embedding.state"
     " embedding.convert checkpoint.script_state checkpoint.export runtime.features runtime.job runtime.models",
-    "h5py": "files.hdf5_file telemetry.event_log torch.hdf5.checks torch.hdf5.samples",
-    "pyarrow": "torch.files.cells torch.files.dataset torch.files.index torch.files.source"
-    " torch.files.parquet torch.files.reader torch.files.table torch.files.text",
+    "h5py": "files.hdf5_file telemetry.event_log datasets.hdf5.checks datasets.hdf5.samples",
+    "pyarrow": "datasets.files.cells datasets.files.dataset datasets.files.index datasets.files.source"
+    " datasets.files.parquet datasets.files.reader datasets.files.table datasets.files.text",
     "cupy": "kernels.gpu",
-    "numpy": "policy kernels transport files protocol exchange comm compression telemetry worker server torch"
-    " checkpoint embedding demo ddp forecast coordinator",
+    "numpy": "policy kernels transport files protocol exchange comm compression telemetry worker server engine"
+    " datasets torch checkpoint embedding demo ddp forecast coordinator",
     "msgspec": "core transport comm protocol exchange telemetry worker server checkpoint embedding runtime cli"
-    " coordinator torch ddp",
+    " coordinator datasets engine torch ddp",
     "safetensors": "checkpoint.export_file",
-    "threadpoolctl": "torch.device.devices",
+    "threadpoolctl": "engine.device.devices",
     "accelerate": "integrations.accelerate",
     "transformers": "integrations.transformers",
     "lightning": "integrations.lightning",

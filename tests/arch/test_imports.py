@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 import pytest
-from layers import EVERYWHERE, FEATURES, HEAVY, LIBRARIES, MAY_IMPORT, PACKAGE, PURE, WIRING
+from layers import ENGINE, EVERYWHERE, FEATURES, HEAVY, LIBRARIES, MAY_IMPORT, PACKAGE, PURE, WIRING
 
 SOURCES = {".".join(path.relative_to(PACKAGE).with_suffix("").parts): path for path in sorted(PACKAGE.rglob("*.py"))}
 """By path below the package; a package's ``__init__`` keeps its name."""
@@ -68,8 +68,7 @@ def module_of(name: str) -> str:
 
 def package_of(module: str) -> str:
     """The layer of a module or package."""
-    inner = ".".join(module.split(".")[:2])
-    return "root" if module == "__init__" else inner if inner in MAY_IMPORT else module.partition(".")[0]
+    return "root" if module == "__init__" else module.partition(".")[0]
 
 
 def is_among(module: str, names: Iterable[str]) -> bool:
@@ -85,6 +84,9 @@ def violation(module: str, found: Import) -> str:
     target = module_of(inner)
     if not is_among(target, (package, *EVERYWHERE, *MAY_IMPORT[package].split())):
         return f"{module} may not import {target}"
+    if package == package_of(target) == "engine":
+        own, other = (ENGINE.index(each.split(".")[1]) for each in (module, target))
+        return f"{module} may not import {target}" if other > own else ""
     if package == "runtime" and module != WIRING and is_among(target, FEATURES):
         return f"{module} may not know the feature {target}"
     is_light = is_among(target, LOADED_BY_CLI) and target not in LOADED_LATE
@@ -188,9 +190,9 @@ EXAMPLES = [
     ("server.loop", "from hpcps.embedding import server", "import embedding.server"),
     ("runtime.bootstrap", "from hpcps.embedding import server", "know the feature embedding.server"),
     ("runtime.features", "from hpcps.embedding import server", ""),
-    ("torch.step.steps", "from hpcps.embedding.tables import Tables", "import embedding.tables"),
-    ("torch.reduce.reducer", "from hpcps.torch.step import steps", "import torch.step.steps"),
-    ("torch.step.steps", "from hpcps.torch import DistributedLoader", "import torch.__init__"),
+    ("engine.step.steps", "from hpcps.embedding.tables import Tables", "import embedding.tables"),
+    ("engine.reduce.reducer", "from hpcps.engine.step import steps", "import engine.step.steps"),
+    ("engine.step.steps", "from hpcps.torch import DistributedLoader", "import torch.__init__"),
     ("telemetry.report", "from hpcps.protocol import control", "import protocol.control"),
     ("cli.run", "from hpcps.runtime import bootstrap", "import runtime.bootstrap when it is loaded"),
     ("cli.run", "def f():\n    from hpcps.runtime import bootstrap", ""),

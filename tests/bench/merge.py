@@ -33,10 +33,10 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from hpcps.core.config import MergeConfig
 from hpcps.core.layout import Piece, Shard, TensorSpec
+from hpcps.engine.model.flat import describe_tensor
 from hpcps.protocol.messages import Mark
 from hpcps.server.actions import Close
 from hpcps.server.outer_optimizer import OuterOptimizer
-from hpcps.torch.model.flat import describe_tensor
 
 PERIOD, DELAY, RAMP_STEPS = 8, 4, 10
 SEEDS = (0, 1, 2)

@@ -22,12 +22,12 @@ import torch
 from runs import ROOT, Figure, launch_words, read_results, run_program
 
 from hpcps.core.layout import Piece, Shard, TensorSpec
+from hpcps.engine.device.devices import device_name
+from hpcps.engine.server.on_device import rules_on
+from hpcps.engine.server.rules import describe_optimizer
 from hpcps.protocol.update_rule import Rule, RuleSpec
 from hpcps.telemetry.reader import read_run
 from hpcps.telemetry.summary import diagnose
-from hpcps.torch.device.devices import device_name
-from hpcps.torch.server.on_device import rules_on
-from hpcps.torch.server.rules import describe_optimizer
 
 HERE = Path(__file__).resolve().parent
 OUT = ROOT / "out" / "gpu"

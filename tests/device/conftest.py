@@ -25,12 +25,12 @@ import torch
 from clocks import simulate_time
 from host_clock import HostClock
 
-import hpcps.torch.device.encoder
+import hpcps.engine.device.encoder
 
 if not torch.cuda.is_available():
     if shutil.which("g++"):
         standin.load()
-        hpcps.torch.device.encoder.find_module = kernels.StandinModule
+        hpcps.engine.device.encoder.find_module = kernels.StandinModule
     else:
         collect_ignore_glob = ["test_*.py"]
 

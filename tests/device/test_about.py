@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from hpcps.torch.device.devices import accelerator
-from hpcps.torch.device.info import gpus
+from hpcps.engine.device.devices import accelerator
+from hpcps.engine.device.info import gpus
 
 
 def test_each_gpu_has_a_name_and_a_fastest_precision() -> None:

@@ -11,7 +11,7 @@ from ranks import run_ranks
 from hpcps.comm.channel import Channel
 from hpcps.core.config import CommConfig, CompressionConfig, RunConfig
 from hpcps.ddp.gradients import reduction
-from hpcps.torch.reduce.nccl import NcclGroup
+from hpcps.engine.reduce.nccl import NcclGroup
 
 pytestmark = pytest.mark.usefixtures("nccl")
 

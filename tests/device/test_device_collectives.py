@@ -11,7 +11,7 @@ from test_training import CHANGES, SMALL, both, crossed
 
 from hpcps.comm.channel import Channel
 from hpcps.core.config import CommConfig, RunConfig
-from hpcps.torch.device.arrays import TensorArray
+from hpcps.engine.device.arrays import TensorArray
 from hpcps.transport.loopback import LoopbackTransport
 
 pytestmark = pytest.mark.usefixtures("mock_device")

@@ -13,9 +13,9 @@ from torch.nn.functional import cross_entropy
 
 import hpcps.torch as ht
 from hpcps.core.config import RunConfig
+from hpcps.engine.device.devices import accelerator
+from hpcps.engine.loss import weights as loss_weights
 from hpcps.runtime.job import Job
-from hpcps.torch.device.devices import accelerator
-from hpcps.torch.loss import weights as loss_weights
 
 KIND = "cuda" if torch.cuda.is_available() else "standin"
 BATCH = 8

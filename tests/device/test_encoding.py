@@ -18,11 +18,11 @@ from hpcps.comm.channel import Channel, RequestHandle
 from hpcps.compression.encoder import plain
 from hpcps.core.codecs import CodecSpec
 from hpcps.core.config import CommConfig, CompressionConfig, RunConfig
+from hpcps.engine.device import encoder as encoding
+from hpcps.engine.device.arrays import TensorArray
+from hpcps.engine.device.devices import accelerator
+from hpcps.engine.device.encoder import DeviceEncoder
 from hpcps.errors import ConfigError, NotBuiltError
-from hpcps.torch.device import encoder as encoding
-from hpcps.torch.device.arrays import TensorArray
-from hpcps.torch.device.devices import accelerator
-from hpcps.torch.device.encoder import DeviceEncoder
 
 pytestmark = pytest.mark.usefixtures("on_servers")
 

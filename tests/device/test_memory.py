@@ -10,8 +10,8 @@ from torch.utils.data import TensorDataset
 import hpcps.torch as ht
 from hpcps.core.config import EmulateConfig, RunConfig
 from hpcps.core.units import MiB
+from hpcps.engine.device.devices import memory_meter, oom_counter
 from hpcps.runtime.job import Job
-from hpcps.torch.device.devices import memory_meter, oom_counter
 
 SAMPLE_BYTES = 90 * MiB
 MOST = 11

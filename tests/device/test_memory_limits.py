@@ -15,8 +15,8 @@ from torch.nn.functional import cross_entropy
 import hpcps.torch as ht
 from hpcps.core.settings import nested_layer, resolve
 from hpcps.core.units import MiB
+from hpcps.engine.device.devices import memory_meter, oom_counter
 from hpcps.runtime.job import Job
-from hpcps.torch.device.devices import memory_meter, oom_counter
 
 UNIT_BYTES, LIMITS, BATCH, NUM_STEPS = 32 * MiB, (12, 24, 24), 36, 70
 EMULATE = {"speeds": [3, 1, 1], "sample_s": 1.0, "script": ["35:0=1", "35:1=6", "52:1=1", "52:2=6"]}

@@ -19,10 +19,10 @@ from test_training import CHANGES, MODEL, POINTS, SMALL, both, crossed
 
 import hpcps.torch as ht
 from hpcps.core.config import CommConfig, CompressionConfig, PartitionConfig, RunConfig, StalenessConfig, WindowConfig
+from hpcps.engine.reduce.chunk_transfers import ChunkTransfers
+from hpcps.engine.reduce.nccl import NcclGroup
 from hpcps.errors import DataError
 from hpcps.runtime.job import Job
-from hpcps.torch.reduce.chunk_transfers import ChunkTransfers
-from hpcps.torch.reduce.nccl import NcclGroup
 
 pytestmark = pytest.mark.usefixtures("nccl", "both_places")
 
@@ -176,7 +176,7 @@ def test_a_missing_wait_is_detected(monkeypatch: pytest.MonkeyPatch, what: str, 
     if what == "gradients":
         monkeypatch.setattr(NcclGroup, "sum_", begin_late)
     if not waits:
-        place = "standin.Stream.wait_stream" if what == "gradients" else "hpcps.torch.reduce.nccl.NcclGroup.wait"
+        place = "standin.Stream.wait_stream" if what == "gradients" else "hpcps.engine.reduce.nccl.NcclGroup.wait"
         monkeypatch.setattr(place, lambda *_: None, raising=False)
     expected, got = both(SMALL, CHANGES["nothing"])
     assert all(map(torch.equal, got[0], expected[0])) == waits
@@ -209,7 +209,7 @@ def test_a_failure_of_one_member_makes_all_fall_back_to_the_host(
         return original(*arguments)
 
     monkeypatch.setattr(collectives.ProcessGroupNCCL, trouble, faulty)
-    monkeypatch.setattr("hpcps.torch.reduce.nccl._TEST_TIMEOUT_S", 1.0)
+    monkeypatch.setattr("hpcps.engine.reduce.nccl._TEST_TIMEOUT_S", 1.0)
     with caplog.at_level("INFO"):
         expected, got = both(SMALL, CHANGES["nothing"])
     torch.testing.assert_close(got, expected, rtol=0, atol=0)
@@ -229,9 +229,9 @@ def test_a_failed_test_sum_under_slurms_binding_names_the_remedy(
     monkeypatch.setenv("SLURM_JOB_ID", "7")
     monkeypatch.setattr(torch.distributed, "ProcessGroupNCCL", refuse)
     monkeypatch.setattr(
-        "hpcps.torch.reduce.nccl._describe", lambda client, device: [device.type != "cpu"] * 2 + [client.rank]
+        "hpcps.engine.reduce.nccl._describe", lambda client, device: [device.type != "cpu"] * 2 + [client.rank]
     )
-    monkeypatch.setattr("hpcps.torch.reduce.nccl.gpu_identities", lambda: ("its own",))
+    monkeypatch.setattr("hpcps.engine.reduce.nccl.gpu_identities", lambda: ("its own",))
     with caplog.at_level("WARNING"):
         expected, got = both(SMALL, CHANGES["nothing"])
     torch.testing.assert_close(got, expected, rtol=0, atol=0)
@@ -264,7 +264,7 @@ def test_a_member_that_connects_after_the_first_has_failed_does_not_wait(monkeyp
 def test_members_that_share_a_gpu_fall_back_to_the_host(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("hpcps.torch.reduce.nccl.gpu_identities", lambda: ("one", "one", "one"))
+    monkeypatch.setattr("hpcps.engine.reduce.nccl.gpu_identities", lambda: ("one", "one", "one"))
     with caplog.at_level("INFO"):
         both(SMALL, CHANGES["nothing"])
     assert caplog.messages.count("the host sums gradients: members share a GPU") == 2

@@ -8,7 +8,7 @@ import torch
 from group_sum_cases import run
 
 from hpcps.comm.channel import Channel
-from hpcps.torch.reduce import nccl
+from hpcps.engine.reduce import nccl
 from hpcps.worker import paths
 
 pytestmark = [pytest.mark.usefixtures("nccl"), pytest.mark.slow]

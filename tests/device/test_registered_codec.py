@@ -12,8 +12,8 @@ from test_training import CHANGES, KIND, ROUNDING, SMALL, both, train
 from hpcps.compression import dispatch
 from hpcps.core.codecs import Codec
 from hpcps.core.config import CompressionConfig, RunConfig
-from hpcps.torch.device.encoder import DeviceEncoder
-from hpcps.torch.server.on_device import rules_on
+from hpcps.engine.device.encoder import DeviceEncoder
+from hpcps.engine.server.on_device import rules_on
 
 
 def config_of(place: str) -> RunConfig:

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from hpcps.core.units import MiB
-from hpcps.torch.device.devices import DeviceClock, memory_meter
+from hpcps.engine.device.devices import DeviceClock, memory_meter
 
 pytestmark = pytest.mark.usefixtures("mock_device")
 

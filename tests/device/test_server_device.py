@@ -13,12 +13,12 @@ from test_training import CHANGES, KIND, ROUNDING, SMALL, train
 
 from hpcps.core.config import CheckpointConfig, CommConfig, CompressionConfig, RunConfig
 from hpcps.core.layout import Piece, Shard, TensorSpec
+from hpcps.engine.device import encoder as encoding
+from hpcps.engine.server import on_device as server_device
+from hpcps.engine.server.on_device import DeviceRule, rules_on
+from hpcps.engine.server.rules import TorchRule, describe_optimizer
 from hpcps.errors import ConfigError, NotBuiltError
 from hpcps.runtime.job import Job
-from hpcps.torch.device import encoder as encoding
-from hpcps.torch.server import on_device as server_device
-from hpcps.torch.server.on_device import DeviceRule, rules_on
-from hpcps.torch.server.rules import TorchRule, describe_optimizer
 
 pytestmark = pytest.mark.usefixtures("on_servers")
 

@@ -16,8 +16,8 @@ from torch import nn
 import hpcps.torch as ht
 from hpcps.core.config import RunConfig
 from hpcps.embedding.modules import _take_gradient
+from hpcps.engine.device.devices import accelerator
 from hpcps.runtime.job import Job
-from hpcps.torch.device.devices import accelerator
 
 NUM_ROWS, DIM = 50, 4
 IDS = torch.randint(NUM_ROWS, (60, 5), generator=torch.Generator().manual_seed(1))

@@ -11,7 +11,7 @@ from torch.utils.data import TensorDataset
 
 import hpcps.torch as ht
 from hpcps.core.settings import nested_layer, resolve
-from hpcps.torch.device.devices import accelerator
+from hpcps.engine.device.devices import accelerator
 
 IDS = torch.randint(50, (96, 3), generator=torch.Generator().manual_seed(1))
 

@@ -21,10 +21,10 @@ from torch import nn
 import hpcps.torch as ht
 from hpcps.core.config import CheckpointConfig, CommConfig, CompressionConfig, MergeConfig, RunConfig
 from hpcps.core.layout import Piece, Shard
+from hpcps.engine.device.devices import accelerator
+from hpcps.engine.reduce.chunk_transfers import ChunkTransfers
+from hpcps.engine.update.on_servers import ShardValues
 from hpcps.runtime.job import Job
-from hpcps.torch.device.devices import accelerator
-from hpcps.torch.reduce.chunk_transfers import ChunkTransfers
-from hpcps.torch.update.on_servers import ShardValues
 from hpcps.worker.step_metrics import StepMetrics
 
 KIND = "cuda" if torch.cuda.is_available() else "standin"
@@ -221,7 +221,7 @@ def test_a_missing_wait_is_detected(monkeypatch: pytest.MonkeyPatch, missing: st
     """The tests above can fail."""
 
     if "copy" in missing:
-        monkeypatch.setattr("hpcps.torch.reduce.chunk_transfers.record_event", lambda *_: None)
+        monkeypatch.setattr("hpcps.engine.reduce.chunk_transfers.record_event", lambda *_: None)
     else:
         monkeypatch.setattr(ChunkTransfers, "_after_compute", lambda self, stream: self._module.stream(stream))
     expected, got = both(SMALL, CHANGES["nothing"])

@@ -16,13 +16,13 @@ from test_training import CHANGES, KIND, SMALL, counts, crossed, train
 
 import hpcps.torch as ht
 from hpcps.core.config import CheckpointConfig, CompressionConfig, RunConfig
+from hpcps.engine.device.devices import accelerator
+from hpcps.engine.device.encoder import DeviceEncoder, choose_encoder
+from hpcps.engine.reduce.chunk_transfers import ChunkTransfers
+from hpcps.engine.server.on_device import responses_on
 from hpcps.errors import ConfigError, NotBuiltError
 from hpcps.exchange import aggregator
 from hpcps.policy.remeasure import RemeasureLinks
-from hpcps.torch.device.devices import accelerator
-from hpcps.torch.device.encoder import DeviceEncoder, choose_encoder
-from hpcps.torch.reduce.chunk_transfers import ChunkTransfers
-from hpcps.torch.server.on_device import responses_on
 
 mock_device = pytest.mark.usefixtures("mock_device")
 
@@ -61,7 +61,7 @@ def test_each_host_sums_by_itself_first(
     if sums == "nccl":
         request.getfixturevalue(sums)
     monkeypatch.setattr(RemeasureLinks, "decide", lambda *_, **__: True)
-    monkeypatch.setattr("hpcps.torch.reduce.nccl._describe", on_two_hosts)
+    monkeypatch.setattr("hpcps.engine.reduce.nccl._describe", on_two_hosts)
     with caplog.at_level("INFO"):
         got = run(KIND, config_of(codec), hosts=TWO_NODES)
     assert caplog.text.count("2 GPUs of this host sum gradients by NCCL") == 2 * (sums == "nccl")
@@ -120,7 +120,7 @@ def test_workers_sum_and_encode_their_chunks_on_their_devices() -> None:
 
 @pytest.mark.usefixtures("nccl")
 def test_a_sum_is_copied_once_per_node_and_is_bit_exact(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("hpcps.torch.reduce.nccl._describe", on_two_hosts)
+    monkeypatch.setattr("hpcps.engine.reduce.nccl._describe", on_two_hosts)
     factors = torch.tensor([-0.0, 0.0, 1e-42, -3.0]).repeat(1000)
 
     def worker(job: Any, kind: str) -> torch.Tensor:
@@ -222,7 +222,7 @@ def test_a_push_that_the_full_device_cannot_encode_is_encoded_by_the_host(monkey
             raise torch.OutOfMemoryError("full")
         return encode(self, *arguments, **options)
 
-    monkeypatch.setattr("hpcps.torch.device.encoder._check", lambda _: None)
+    monkeypatch.setattr("hpcps.engine.device.encoder._check", lambda _: None)
     monkeypatch.setattr(DeviceEncoder, "encode", sometimes)
     config = config_of("int8")
     torch.testing.assert_close(run(KIND, config), on_host(config), rtol=0, atol=0)
@@ -231,7 +231,7 @@ def test_a_push_that_the_full_device_cannot_encode_is_encoded_by_the_host(monkey
 @mock_device
 @pytest.mark.parametrize(
     "place",
-    ["hpcps.torch.device.encoder.find_module", "kernels.StandinModule.get_function"],
+    ["hpcps.engine.device.encoder.find_module", "kernels.StandinModule.get_function"],
     ids=["load", "compile"],
 )
 def test_a_device_without_kernels(monkeypatch: pytest.MonkeyPatch, place: str) -> None:
@@ -254,14 +254,14 @@ def test_nothing_is_copied_when_nccl_sums_over_all_workers() -> None:
 @pytest.mark.usefixtures("late")
 def test_a_missing_wait_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     """The tests above can fail."""
-    monkeypatch.setattr("hpcps.torch.device.devices.is_event_done", lambda *_: True)
+    monkeypatch.setattr("hpcps.engine.device.devices.is_event_done", lambda *_: True)
     assert not all(map(torch.equal, run(KIND, SMALL)[0], run("cpu", SMALL)[0]))
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("late")
 @pytest.mark.parametrize(
-    "missing", ["", "torch.device.encoder.record_event", "torch.reduce.chunk_transfers.ChunkTransfers.publish_sums"]
+    "missing", ["", "engine.device.encoder.record_event", "engine.reduce.chunk_transfers.ChunkTransfers.publish_sums"]
 )
 def test_a_missing_wait_of_the_second_hop_is_detected(monkeypatch: pytest.MonkeyPatch, missing: str) -> None:
     expected = run("cpu", config_of("int8"))

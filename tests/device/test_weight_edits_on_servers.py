@@ -9,8 +9,8 @@ from torch import nn
 
 import hpcps.torch as ht
 from hpcps.core.config import RunConfig
+from hpcps.engine.device.devices import accelerator
 from hpcps.errors import DataError
-from hpcps.torch.device.devices import accelerator
 
 DEVICE = "cuda" if torch.cuda.is_available() else "standin"
 

@@ -19,7 +19,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import hpcps.torch as ht
-from hpcps.torch.reduce import nccl
+from hpcps.engine.reduce import nccl
 
 BATCH = 32
 

@@ -31,9 +31,9 @@ fail("before_init")
 import torch  # noqa: E402
 
 import hpcps  # noqa: E402
+import hpcps.engine.server.rules as server_optim  # noqa: E402
 import hpcps.runtime.bootstrap as entry  # noqa: E402
 import hpcps.torch as ht  # noqa: E402
-import hpcps.torch.server.rules as server_optim  # noqa: E402
 
 
 class Numbers(torch.utils.data.Dataset):  # type: ignore[type-arg]

@@ -11,8 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
 
+from hpcps.engine.state.serialization import pack_tree, unpack_tree
 from hpcps.errors import ConfigError
-from hpcps.torch.state.serialization import pack_tree, unpack_tree
 
 SHAPES = arrays.array_shapes(min_dims=0, max_dims=2, min_side=0, max_side=3)
 DTYPES = st.one_of(

@@ -16,8 +16,8 @@ from torch.utils.data import TensorDataset
 
 import hpcps.torch as ht
 from hpcps.core.settings import nested_layer, resolve
+from hpcps.engine.intercept.compiler import count_graphs
 from hpcps.runtime.job import Job
-from hpcps.torch.intercept.compiler import count_graphs
 
 BATCH, NUM_STEPS, COMPILE_S = 48, 80, 300.0
 EMULATE = {"speeds": [4, 1, 1], "sample_s": 1.0, "script": ["32:0=1", "32:1=4", "56:1=1", "56:2=4"]}

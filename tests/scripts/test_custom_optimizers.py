@@ -14,11 +14,11 @@ from torch.nn.utils import clip_grad_norm_
 
 import hpcps.torch as ht
 from hpcps.core.config import CheckpointConfig, RunConfig
+from hpcps.engine.model.optimizer_trial import try_on_servers
+from hpcps.engine.update import site as update_site
 from hpcps.errors import ConfigError
 from hpcps.policy.optimizer_place import place_optimizer
 from hpcps.runtime.job import Job
-from hpcps.torch.model.optimizer_trial import try_on_servers
-from hpcps.torch.update import site as update_site
 
 
 class Centered(torch.optim.SGD):
@@ -184,7 +184,7 @@ def test_the_trial_finds_adaptive_optimizers_and_accepts_noise() -> None:
 
 def test_an_optimizer_that_fails_the_trial_stays_on_the_workers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(update_site, "available_memory", lambda *_, **__: 100)
-    monkeypatch.setattr("hpcps.torch.model.trained_model.num_moments", lambda _: 1)
+    monkeypatch.setattr("hpcps.engine.model.trained_model.num_moments", lambda _: 1)
     check(with_optimizer("normalized"))
     with pytest.raises(ConfigError, match="cannot run Normalized on servers"):
         run(with_optimizer("normalized"), sync_mode="async")

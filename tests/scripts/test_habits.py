@@ -20,8 +20,8 @@ from torch.utils.data import TensorDataset
 import hpcps
 import hpcps.torch as ht
 from hpcps.core.config import EmulateConfig, RunConfig, StalenessConfig
+from hpcps.engine.device.rng import WorkerRng
 from hpcps.runtime.job import Job
-from hpcps.torch.device.rng import WorkerRng
 from hpcps.worker.client import WorkerClient
 
 pytestmark = pytest.mark.usefixtures("both_places")

@@ -11,10 +11,10 @@ from ranks import run_ranks
 
 import hpcps.torch as ht
 from hpcps.core.config import RunConfig
+from hpcps.engine.device.rng import WorkerRng
 from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.runtime.job import Job
 from hpcps.torch.data.stream import Stream
-from hpcps.torch.device.rng import WorkerRng
 
 pytestmark = pytest.mark.usefixtures("both_places")
 

@@ -17,9 +17,9 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import hpcps.torch as ht
 from hpcps.core.settings import nested_layer, resolve
+from hpcps.engine.intercept.optimizer_hooks import steps_as_torch
+from hpcps.engine.model.optimizer_trial import is_initial_point
 from hpcps.errors import ConfigError
-from hpcps.torch.intercept.optimizer_hooks import steps_as_torch
-from hpcps.torch.model.optimizer_trial import is_initial_point
 
 pytestmark = pytest.mark.slow
 SETTINGS = {"sync_mode": "hybrid", "sync_group_size": 1, "heterogeneous": False, "merge": {"max_delay_frac": 0}}

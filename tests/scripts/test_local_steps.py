@@ -29,9 +29,9 @@ from torch import nn
 from torch.nn.utils import parameters_to_vector
 
 import hpcps.torch as ht
+from hpcps.engine.update.site import UpdateSite
 from hpcps.errors import ConfigError
 from hpcps.protocol.messages import Kind
-from hpcps.torch.update.site import UpdateSite
 from hpcps.worker.merger import Merger
 
 

@@ -18,10 +18,10 @@ from torch.nn.functional import cross_entropy
 
 import hpcps.torch as ht
 from hpcps.core.settings import nested_layer, resolve
+from hpcps.engine.model.write_watch import WriteWatch
 from hpcps.policy import window
 from hpcps.server import state_machine
 from hpcps.server.parts import ServerParts
-from hpcps.torch.model.write_watch import WriteWatch
 
 pytestmark = pytest.mark.slow
 AT_ONCE = {"local_steps": 1, "merge": {"max_delay_frac": 0}}

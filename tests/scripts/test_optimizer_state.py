@@ -20,8 +20,8 @@ from torch.utils.data import DataLoader, TensorDataset
 import hpcps.torch as ht
 from hpcps.core.config import CheckpointConfig, RunConfig
 from hpcps.core.settings import nested_layer, resolve
+from hpcps.engine.update.on_servers import ServerUpdate
 from hpcps.errors import DataError
-from hpcps.torch.update.on_servers import ServerUpdate
 
 pytestmark = pytest.mark.slow
 

@@ -12,9 +12,9 @@ from torch.utils.data import TensorDataset
 
 import hpcps.torch as ht
 from hpcps.core.config import RunConfig
+from hpcps.engine.device.precision import Precision, choose_precision
 from hpcps.errors import ConfigError, DataError
 from hpcps.runtime.job import Job
-from hpcps.torch.device.precision import Precision, choose_precision
 
 pytestmark = pytest.mark.usefixtures("both_places")
 
@@ -190,7 +190,7 @@ def test_a_device_computes_in_its_fastest_precision(
     monkeypatch: pytest.MonkeyPatch, device: str, capability: tuple[int, int], hip: str | None, expected: torch.dtype
 ) -> None:
     gpu = SimpleNamespace(get_device_name=lambda _: "a card", get_device_capability=lambda _: capability)
-    monkeypatch.setattr("hpcps.torch.device.precision.accelerator", lambda _: gpu)
+    monkeypatch.setattr("hpcps.engine.device.precision.accelerator", lambda _: gpu)
     monkeypatch.setattr("torch.version.hip", hip)
     assert choose_precision((), torch.device(device), worker=0, num_workers=1).dtype is expected
 

@@ -10,7 +10,7 @@ from torch.utils.data import TensorDataset
 
 import hpcps.torch as ht
 from hpcps.core.settings import Layer, resolve
-from hpcps.torch.update.local_steps import LocalUpdate
+from hpcps.engine.update.local_steps import LocalUpdate
 
 BATCH = 8
 CLEAR = {

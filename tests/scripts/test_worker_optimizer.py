@@ -18,10 +18,10 @@ from torch.utils.data import DataLoader, TensorDataset
 import hpcps.torch as ht
 from hpcps.cli.ckpt import main as ckpt
 from hpcps.core.config import CapacityConfig, CheckpointConfig, CommConfig, CompressionConfig, RunConfig
+from hpcps.engine.update import replicas
+from hpcps.engine.update import site as update_site
 from hpcps.errors import ConfigError, DataError
 from hpcps.runtime.job import Job
-from hpcps.torch.update import replicas
-from hpcps.torch.update import site as update_site
 
 _DRAW = torch.Generator().manual_seed(0)
 DATA = TensorDataset(

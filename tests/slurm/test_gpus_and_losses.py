@@ -15,7 +15,7 @@ NATIVE = """
 import os, socket
 import torch
 import hpcps.torch as ht
-import hpcps.torch.device.devices as devices
+import hpcps.engine.device.devices as devices
 
 class Declared:
     "The GPUs that Slurm shows this task."

@@ -30,7 +30,7 @@ MEASURING = (
 )
 """Prefixes of the worker-side modules that get the simulated clock in place of the module ``time``."""
 WAITING = (
-    "hpcps.torch.reduce.nccl",
+    "hpcps.engine.reduce.nccl",
     "hpcps.worker.client",
     "hpcps.worker.control_client",
     "hpcps.worker.exchange",

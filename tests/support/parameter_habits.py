@@ -12,7 +12,7 @@ from torch.utils.dlpack import from_dlpack, to_dlpack
 
 import hpcps.torch as ht
 from hpcps.core.config import CommConfig, RunConfig
-from hpcps.torch.device.devices import accelerator
+from hpcps.engine.device.devices import accelerator
 
 NUM_STEPS = 9
 LATE_STEP = 5

@@ -27,14 +27,14 @@ from hpcps.core.config import RunConfig
 from hpcps.core.emulation import Emulation
 from hpcps.core.events import Event
 from hpcps.core.layout import Roles
+from hpcps.engine.server.rules import make_rule as make_torch_rule
+from hpcps.engine.update.on_workers import WorkerUpdate
 from hpcps.runtime.features import make_features
 from hpcps.runtime.job import Job
 from hpcps.server.loop import ServerLoop
 from hpcps.server.parts import MakeRule
 from hpcps.server.stats import ServerStats
 from hpcps.telemetry.event_log import EventLog
-from hpcps.torch.server.rules import make_rule as make_torch_rule
-from hpcps.torch.update.on_workers import WorkerUpdate
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.training_loop import TrainingLoop
 

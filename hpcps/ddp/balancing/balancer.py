@@ -19,8 +19,8 @@ from hpcps.ddp.mail import Mail
 from hpcps.ddp.rows.admission import RETURNS_LOSS
 from hpcps.ddp.rows.moves import CALL_S, pair_up
 from hpcps.ddp.rows.offload import ModelRows, Offload, Plan
+from hpcps.engine.intercept.sites import script_site
 from hpcps.errors import DataError
-from hpcps.torch.intercept.sites import script_site
 from hpcps.worker.columns import Rows
 from hpcps.worker.context import WorkerContext
 

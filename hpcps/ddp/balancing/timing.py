@@ -4,7 +4,7 @@ Its assignments only propose how many samples this worker should compute, so DDP
 estimate of speeds.
 
 With their waits, all workers would seem equally slow. So the clock stops for every wait for another rank.
-``torch/intercept/wait_patches.py`` reports those that begin in Python. DDP waits for its all-reduce in a callback at
+``engine/intercept/wait_patches.py`` reports those that begin in Python. DDP waits for its all-reduce in a callback at
 the end of backward, so callbacks around that one stop and start the clock. The patches for sharded models report each
 layer's waits for its parameters and for the reduction of its gradients.
 """
@@ -20,11 +20,11 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import RemovableHandle
 
 from hpcps.ddp.gradients.models import Model
+from hpcps.engine.device.devices import DeviceClock, memory_meter, oom_counter
+from hpcps.engine.intercept.autograd import uncompiled
+from hpcps.engine.intercept.wait_patches import unwatch_waits, watch_waits
+from hpcps.engine.nested import tensors_in
 from hpcps.protocol.batch_messages import PROMPT_BATCHES, STREAM_SAMPLES, BatchAssignment
-from hpcps.torch.device.devices import DeviceClock, memory_meter, oom_counter
-from hpcps.torch.intercept.autograd import uncompiled
-from hpcps.torch.intercept.wait_patches import unwatch_waits, watch_waits
-from hpcps.torch.nested import tensors_in
 from hpcps.worker.context import WorkerContext
 from hpcps.worker.epoch import Epoch
 from hpcps.worker.stopwatch import Span

@@ -14,7 +14,7 @@ from hpcps.core.events import PathEvent
 from hpcps.ddp.gradients.reduction import Reduction, choose_reduction
 from hpcps.ddp.rows.offload import ModelRows
 from hpcps.ddp.rows.served import Candidate
-from hpcps.torch.sharded.model import ShardedModel
+from hpcps.engine.sharded.model import ShardedModel
 from hpcps.worker.context import WorkerContext
 
 __all__ = ["Model", "ModelState", "Models", "objection"]

@@ -13,12 +13,12 @@ from torch.nn.parallel import DistributedDataParallel
 
 from hpcps.core.events import PathEvent
 from hpcps.core.layout import TensorSpec
+from hpcps.engine.device.devices import available_memory
+from hpcps.engine.model.flat import describe_tensor
+from hpcps.engine.reduce.chunk_reducer import ChunkReducer
+from hpcps.engine.reduce.reducer import Reducer
+from hpcps.engine.reduce.reduction import Reduction as Copies
 from hpcps.errors import DataError
-from hpcps.torch.device.devices import available_memory
-from hpcps.torch.model.flat import describe_tensor
-from hpcps.torch.reduce.chunk_reducer import ChunkReducer
-from hpcps.torch.reduce.reducer import Reducer
-from hpcps.torch.reduce.reduction import Reduction as Copies
 from hpcps.worker import paths
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.columns import Fields, RowFormat, Rows

@@ -17,13 +17,13 @@ from hpcps.ddp.gradients.models import Model, ModelState
 from hpcps.ddp.gradients.reduction import Reduction, describe_params, make_reduction
 from hpcps.ddp.hybrid.pauses import Pauses
 from hpcps.ddp.hybrid.script_updates import DividedUpdates, ScriptOptimizers
+from hpcps.engine.intercept.wait_patches import num_collectives
+from hpcps.engine.model.flat import describe_shared_memory
+from hpcps.engine.model.shard_parameters import ShardParameters
+from hpcps.engine.update.derived_state import DerivedState
 from hpcps.errors import ConfigError
 from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.protocol.update_rule import stored_spec
-from hpcps.torch.intercept.wait_patches import num_collectives
-from hpcps.torch.model.flat import describe_shared_memory
-from hpcps.torch.model.shard_parameters import ShardParameters
-from hpcps.torch.update.derived_state import DerivedState
 from hpcps.worker.context import WorkerContext
 from hpcps.worker.merger import Merger
 from hpcps.worker.paths import choose_push_path, survey_links

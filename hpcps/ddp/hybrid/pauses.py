@@ -15,10 +15,10 @@ from typing import Any
 
 import torch
 
-from hpcps.torch.intercept.patches import watch_exhaustion
-from hpcps.torch.intercept.read_patches import watch_reads
-from hpcps.torch.intercept.sites import script_site
-from hpcps.torch.intercept.wait_patches import watch_collectives
+from hpcps.engine.intercept.patches import watch_exhaustion
+from hpcps.engine.intercept.read_patches import watch_reads
+from hpcps.engine.intercept.sites import script_site
+from hpcps.engine.intercept.wait_patches import watch_collectives
 from hpcps.worker import pauses
 from hpcps.worker.context import WorkerContext
 from hpcps.worker.merger import Merger

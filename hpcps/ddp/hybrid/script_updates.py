@@ -17,13 +17,13 @@ import torch
 from torch.optim import Optimizer
 
 from hpcps.core.patching import patch
-from hpcps.torch.intercept.optimizer_hooks import AFTER_STEP, BEFORE_STEP
-from hpcps.torch.intercept.sites import script_site
-from hpcps.torch.intercept.wait_patches import num_collectives
-from hpcps.torch.model.trained_model import restore_dtypes_
-from hpcps.torch.model.write_watch import WriteWatch
-from hpcps.torch.nested import tensors_in
-from hpcps.torch.state.serialization import pack_tree, unpack_tree
+from hpcps.engine.intercept.optimizer_hooks import AFTER_STEP, BEFORE_STEP
+from hpcps.engine.intercept.sites import script_site
+from hpcps.engine.intercept.wait_patches import num_collectives
+from hpcps.engine.model.trained_model import restore_dtypes_
+from hpcps.engine.model.write_watch import WriteWatch
+from hpcps.engine.nested import tensors_in
+from hpcps.engine.state.serialization import pack_tree, unpack_tree
 from hpcps.worker.client import WorkerClient
 
 __all__ = ["DividedUpdates", "ScriptOptimizers"]

@@ -22,9 +22,9 @@ import torch
 
 from hpcps.ddp.mail import Mail
 from hpcps.ddp.micro.packing import Packed, Packer, Unsendable
+from hpcps.engine.device.devices import activation_headroom
+from hpcps.engine.nested import leading_length, tensors_in
 from hpcps.policy.dealing import NUM_FEATURES, CostFit, Floats, Ints, deal, predict
-from hpcps.torch.device.devices import activation_headroom
-from hpcps.torch.nested import leading_length, tensors_in
 from hpcps.worker.columns import RowFormat, Rows
 from hpcps.worker.context import WorkerContext
 

@@ -29,11 +29,11 @@ from hpcps.ddp.balancing.timing import LoaderSize, MicroBatch
 from hpcps.ddp.micro.assignment import Assigner, Assignment, features_of
 from hpcps.ddp.micro.packing import snapshot
 from hpcps.ddp.session import Session
+from hpcps.engine.intercept.autograd import uncompiled
+from hpcps.engine.intercept.sites import script_site
+from hpcps.engine.intercept.wait_patches import on_collectives
+from hpcps.engine.nested import leading_length
 from hpcps.errors import DataError
-from hpcps.torch.intercept.autograd import uncompiled
-from hpcps.torch.intercept.sites import script_site
-from hpcps.torch.intercept.wait_patches import on_collectives
-from hpcps.torch.nested import leading_length
 
 __all__ = ["WholeSteps", "assigned_batches", "ddp_of", "needs_equal_counts", "run_step", "with_last"]
 

@@ -26,8 +26,8 @@ from hpcps.ddp.micro.steps import WholeSteps, ddp_of, needs_equal_counts, with_l
 from hpcps.ddp.rows.admission import leaves_values
 from hpcps.ddp.rows.settings import Settings, changes, settings_of
 from hpcps.ddp.session import Session
-from hpcps.torch.model.write_watch import bit_sum
-from hpcps.torch.nested import tensors_in
+from hpcps.engine.model.write_watch import bit_sum
+from hpcps.engine.nested import tensors_in
 
 __all__ = ["patch"]
 

@@ -24,8 +24,8 @@ from hpcps.ddp.rows.calls import Arguments, Call, Leaves, Refusal, has_rows, lea
 from hpcps.ddp.rows.rehearsal import Rehearsal, unreduced
 from hpcps.ddp.rows.settings import settings_of
 from hpcps.ddp.rows.trips import pooled
-from hpcps.torch.intercept.autograd import graph_nodes
-from hpcps.torch.intercept.wait_patches import num_collectives
+from hpcps.engine.intercept.autograd import graph_nodes
+from hpcps.engine.intercept.wait_patches import num_collectives
 
 __all__ = ["ELSEWHERE", "RETURNS_LOSS", "Admission", "admit", "leaves_values", "relative_error"]
 

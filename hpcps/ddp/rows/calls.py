@@ -15,7 +15,7 @@ from typing import Any, TypeAlias
 import numpy as np
 import torch
 
-from hpcps.torch.nested import leading_length
+from hpcps.engine.nested import leading_length
 
 __all__ = ["Arguments", "Call", "Leaves", "Refusal", "as_bytes", "has_rows", "leaves_of", "rows_of", "with_leaves"]
 

@@ -22,8 +22,8 @@ from hpcps.ddp.rows.moves import Edge, RowCosts, balanced_rows, choose_rows
 from hpcps.ddp.rows.rehearsal import eagerly
 from hpcps.ddp.rows.served import Candidate, Name, Served, ServedModules, state_of
 from hpcps.ddp.rows.trips import Calls, Offer, Share, Trips
-from hpcps.torch.intercept.autograd import uncompiled
-from hpcps.torch.nested import leading_length, tensors_in
+from hpcps.engine.intercept.autograd import uncompiled
+from hpcps.engine.nested import leading_length, tensors_in
 from hpcps.worker.context import WorkerContext
 
 __all__ = ["ModelRows", "Offload", "Plan"]

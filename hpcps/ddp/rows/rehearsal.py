@@ -25,11 +25,11 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from hpcps.ddp.rows.calls import Arguments
 from hpcps.ddp.rows.settings import OF_TORCH, variables_of
-from hpcps.torch.device.rng import read_random, write_random
-from hpcps.torch.intercept.compiler import count_graphs
-from hpcps.torch.nested import tensors_in
-from hpcps.torch.sharded.fsdp import groups_of
-from hpcps.torch.sharded.model import is_hidden
+from hpcps.engine.device.rng import read_random, write_random
+from hpcps.engine.intercept.compiler import count_graphs
+from hpcps.engine.nested import tensors_in
+from hpcps.engine.sharded.fsdp import groups_of
+from hpcps.engine.sharded.model import is_hidden
 
 __all__ = ["Rehearsal", "eagerly", "unreduced"]
 

@@ -26,8 +26,8 @@ from hpcps.ddp.rows.admission import ELSEWHERE, Admission, admit, relative_error
 from hpcps.ddp.rows.calls import Arguments, Call, Refusal, as_bytes
 from hpcps.ddp.rows.settings import Settings, changes, settings_of
 from hpcps.ddp.rows.trips import Calls
+from hpcps.engine.device.devices import accelerator
 from hpcps.errors import DataError
-from hpcps.torch.device.devices import accelerator
 from hpcps.worker.context import WorkerContext
 
 __all__ = ["Candidate", "Name", "Served", "ServedModules", "state_of"]

@@ -24,7 +24,7 @@ from torch._C._autograd import _get_sequence_nr
 
 from hpcps.ddp.mail import Key, Mail
 from hpcps.ddp.rows.calls import Arguments, Call, Leaves, has_rows, leaves_of, rows_of, with_leaves
-from hpcps.torch.intercept.autograd import graph_nodes
+from hpcps.engine.intercept.autograd import graph_nodes
 
 __all__ = ["Calls", "Offer", "Share", "Trips", "pooled"]
 

@@ -19,11 +19,11 @@ from typing import TYPE_CHECKING, Any, cast
 
 import hpcps
 from hpcps.core.patching import leave_out, patch, unused_patches
+from hpcps.engine.intercept.imports import when_imported
 from hpcps.runtime.failures import intercept_os_exit
 from hpcps.runtime.interpreter import unbuffer_output
 from hpcps.runtime.process import ProcessState
 from hpcps.runtime.process_groups import ScriptConnections
-from hpcps.torch.intercept.imports import when_imported
 
 if TYPE_CHECKING:
     from hpcps.ddp.session import Session
@@ -43,7 +43,7 @@ def join(process: ProcessState) -> Session:
     """Return this worker's session. The first call starts the job and sets torchrun's variables; servers exit in it."""
     if process.ddp_session is None:
         from hpcps.ddp.session import Session
-        from hpcps.torch.device.devices import gpu_identities
+        from hpcps.engine.device.devices import gpu_identities
 
         job = hpcps.init(ddp=True)
         client = job.loop.client

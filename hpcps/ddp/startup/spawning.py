@@ -28,12 +28,12 @@ import torch.multiprocessing
 
 from hpcps.core.patching import patch
 from hpcps.ddp.startup.takeover import Takeover, Task, call_with_rank, run_program
+from hpcps.engine.intercept.imports import when_imported
+from hpcps.engine.intercept.wait_patches import num_collectives
 from hpcps.errors import LaunchError
 from hpcps.launch.programs import LauncherCall, is_subcommand, launcher_call, python_program
 from hpcps.runtime.failures import end_job
 from hpcps.runtime.process import PROCESS
-from hpcps.torch.intercept.imports import when_imported
-from hpcps.torch.intercept.wait_patches import num_collectives
 
 __all__ = ["watch_spawning"]
 

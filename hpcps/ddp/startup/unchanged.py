@@ -1,4 +1,4 @@
-"""Connects an unchanged script to its `Session` through the patches of ``torch/intercept/patches.py``."""
+"""Connects an unchanged script to its `Session` through the patches of ``engine/intercept/patches.py``."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ from functools import partial
 
 from hpcps.ddp.micro import trainer_loop
 from hpcps.ddp.session import Session
-from hpcps.torch.intercept import patches
-from hpcps.torch.intercept.imports import when_imported
-from hpcps.torch.sharded.deepspeed import watch_deepspeed
-from hpcps.torch.sharded.fsdp import watch_fsdp
+from hpcps.engine.intercept import patches
+from hpcps.engine.intercept.imports import when_imported
+from hpcps.engine.sharded.deepspeed import watch_deepspeed
+from hpcps.engine.sharded.fsdp import watch_fsdp
 
 __all__ = ["install"]
 

@@ -22,8 +22,8 @@ from hpcps.embedding.convert.layer import Layer, convert_layer_, find_obstacle, 
 from hpcps.embedding.modules import ServerTable, request_rows
 from hpcps.embedding.specs import is_in_job
 from hpcps.embedding.weight import Initializer, initial_std
+from hpcps.engine.intercept.autograd import uncompiled
 from hpcps.errors import ConfigError
-from hpcps.torch.intercept.autograd import uncompiled
 
 __all__ = ["SUMMARIES", "convert_embeddings"]
 

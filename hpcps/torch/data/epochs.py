@@ -8,9 +8,9 @@ from typing import Any, TypeAlias
 
 import torch
 
-from hpcps.torch.device.rng import WorkerRng
-from hpcps.torch.gradient.hooks import LoaderBatch, StepHooks
-from hpcps.torch.step.steps import Steps
+from hpcps.engine.device.rng import WorkerRng
+from hpcps.engine.gradient.hooks import LoaderBatch, StepHooks
+from hpcps.engine.step.steps import Steps
 from hpcps.worker.epoch import Epoch
 from hpcps.worker.training_loop import TrainingLoop
 

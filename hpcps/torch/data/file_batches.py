@@ -1,4 +1,4 @@
-"""Reads the batches that the coordinator assigns from a ``FileDataset``; ``torch/files/order.py`` has their order.
+"""Reads the batches that the coordinator assigns from a ``FileDataset``; ``datasets/files/order.py`` has their order.
 
 If samples have costs, each member reads the costs of its group's batch, and takes a consecutive part of that batch.
 """
@@ -19,6 +19,11 @@ from typing import Any
 import msgspec
 import numpy as np
 
+from hpcps.datasets.files.columns import Jagged
+from hpcps.datasets.files.dataset import FileDataset
+from hpcps.datasets.files.order import FileOrder, Run
+from hpcps.datasets.files.reader import LaneReader, unpack
+from hpcps.datasets.files.table import Table, take, to_tensors
 from hpcps.errors import DataError
 from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.torch.data.costs import (
@@ -32,11 +37,6 @@ from hpcps.torch.data.costs import (
 )
 from hpcps.torch.data.epochs import Batch, EpochRunner
 from hpcps.torch.data.orders import NUM_FILLERS
-from hpcps.torch.files.columns import Jagged
-from hpcps.torch.files.dataset import FileDataset
-from hpcps.torch.files.order import FileOrder, Run
-from hpcps.torch.files.reader import LaneReader, unpack
-from hpcps.torch.files.table import Table, take, to_tensors
 from hpcps.worker.epoch import BatchWork, Epoch
 from hpcps.worker.training_loop import TrainingLoop
 

@@ -16,6 +16,9 @@ import torch
 from torch.utils.data import BatchSampler, DataLoader, Dataset, IterableDataset, SequentialSampler, TensorDataset
 from torch.utils.data._utils.pin_memory import pin_memory as pin_batch
 
+from hpcps.datasets.files.dataset import FileDataset
+from hpcps.datasets.files.table import Table, to_tensors
+from hpcps.engine.device.devices import accelerator, cpu_default_device
 from hpcps.errors import DataError
 from hpcps.protocol.batch_messages import STREAM_SAMPLES
 from hpcps.runtime.job import Job
@@ -27,9 +30,6 @@ from hpcps.torch.data.orders import NUM_FILLERS, EpochSampler
 from hpcps.torch.data.sampler import BalancedBatchSampler, JobSplitter
 from hpcps.torch.data.samples import DatasetProbe, digest_samples, is_built_in, reads_like, without_bypass
 from hpcps.torch.data.stream import Stream, StreamProbe, WatchedStream
-from hpcps.torch.device.devices import accelerator, cpu_default_device
-from hpcps.torch.files.dataset import FileDataset
-from hpcps.torch.files.table import Table, to_tensors
 from hpcps.worker.epoch import Epoch
 
 __all__ = ["DistributedLoader"]

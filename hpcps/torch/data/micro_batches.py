@@ -1,6 +1,6 @@
 """``MicroBatches``: what a ``DistributedLoader`` with ``micro_batch`` yields for each global batch.
 
-A loop over it tells the training loop which micro-batch the script has. ``torch/gradient/group.py`` weights each
+A loop over it tells the training loop which micro-batch the script has. ``engine/gradient/group.py`` weights each
 backward pass by that, and reduces during the last one.
 """
 
@@ -15,13 +15,13 @@ from typing import Any, Literal, TypeAlias
 
 import torch
 
+from hpcps.engine.device.devices import memory_meter
+from hpcps.engine.step.steps import Steps
 from hpcps.errors import DataError
 from hpcps.policy.micro_batch import MicroBatchSearch, cut_micro_batches
 from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.runtime.job import Job
 from hpcps.torch.data.epochs import Rows
-from hpcps.torch.device.devices import memory_meter
-from hpcps.torch.step.steps import Steps
 from hpcps.worker.step_state import MicroBatch, Phase
 
 __all__ = ["MicroBatches", "MicroBatcher", "Parts", "check_micro_batch", "rows_of_parts"]

@@ -28,13 +28,13 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
+from hpcps.engine.device.devices import cpu_default_device
+from hpcps.engine.device.rng import SharedRng
+from hpcps.engine.state.stateful import is_generator
 from hpcps.errors import DataError
 from hpcps.protocol.batch_messages import STREAM_SAMPLES, BatchAssignment
 from hpcps.protocol.order_messages import SAME_ORDER
 from hpcps.torch.data.costs import SampleIndices
-from hpcps.torch.device.devices import cpu_default_device
-from hpcps.torch.device.rng import SharedRng
-from hpcps.torch.state.stateful import is_generator
 
 __all__ = ["DrawnOrder", "EpochSampler", "NUM_FILLERS", "Order", "OrderSource"]
 

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from hpcps.core.config import MAX_PLAN_BATCHES
+from hpcps.engine.device.rng import read_random, write_random
 from hpcps.errors import DataError
 from hpcps.policy.assign import assign_samples
 from hpcps.protocol.batch_messages import STREAM_SAMPLES, BatchAssignment
@@ -21,7 +22,6 @@ from hpcps.torch.data.costs import SampleCosts, SampleIndices
 from hpcps.torch.data.epochs import Batch, EpochRunner, Reader, Rows
 from hpcps.torch.data.orders import NUM_FILLERS, DrawnOrder, Order, OrderSource
 from hpcps.torch.data.samples import DatasetProbe
-from hpcps.torch.device.rng import read_random, write_random
 from hpcps.worker.epoch import BatchWork, Epoch
 
 __all__ = ["BalancedBatchSampler", "JobSplitter"]

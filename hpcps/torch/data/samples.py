@@ -18,11 +18,11 @@ import numpy as np
 import torch
 from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
+from hpcps.datasets.hdf5.dataset import HDF5Dataset, to_bytes
+from hpcps.engine.device.rng import SharedRng
+from hpcps.engine.state.stateful import is_generator, read_state, write_state
 from hpcps.protocol.order_messages import SampleSketch, differing_fields, varies
 from hpcps.torch.data.sketches import Buckets, project_rows, sketch_of
-from hpcps.torch.device.rng import SharedRng
-from hpcps.torch.hdf5.dataset import HDF5Dataset, to_bytes
-from hpcps.torch.state.stateful import is_generator, read_state, write_state
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.data_probe import Notes, Verdict
 

@@ -16,12 +16,12 @@ from typing import Any, TypeAlias
 
 import msgspec
 
+from hpcps.engine.device.rng import SharedRng, read_random, write_random
 from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.protocol.order_messages import SampleSketch
 from hpcps.torch.data.epochs import Batch
 from hpcps.torch.data.samples import scratch_copy
 from hpcps.torch.data.sketches import Buckets, Digest, sketch_of
-from hpcps.torch.device.rng import SharedRng, read_random, write_random
 from hpcps.worker.data_probe import Notes, Verdict
 from hpcps.worker.epoch import Epoch
 from hpcps.worker.training_loop import TrainingLoop

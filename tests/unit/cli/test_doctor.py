@@ -36,7 +36,7 @@ def test_missing_parts_are_findings_and_no_traceback(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, "h5py", None)
-    monkeypatch.delitem(sys.modules, "hpcps.torch.device.info", raising=False)
+    monkeypatch.delitem(sys.modules, "hpcps.engine.device.info", raising=False)
     monkeypatch.setitem(sys.modules, "torch", None)
     assert main(["doctor", "--json"]) == 1
     found = json.loads(capsys.readouterr().out)

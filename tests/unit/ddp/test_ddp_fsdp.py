@@ -19,7 +19,7 @@ from torch.nn.functional import cross_entropy
 from torch.testing._internal.distributed import multi_threaded_pg
 from torch.utils.checkpoint import checkpoint
 
-from hpcps.torch.sharded.fsdp import watch_fsdp
+from hpcps.engine.sharded.fsdp import watch_fsdp
 
 WIDTH = 10
 NUM_BATCHES = 10

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 import pytest
 import torch
 
+from hpcps.engine.device.devices import use_threads
 from hpcps.launch.threads import ThreadCount, binding_warning, choose_threads, given_threads
-from hpcps.torch.device.devices import use_threads
 
 # cores, CPUs of this rank, those of the others of the host, threads, reason
 THREAD_COUNTS = [

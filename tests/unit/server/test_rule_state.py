@@ -10,9 +10,9 @@ import torch
 
 from hpcps.compression.accumulator import Accumulator
 from hpcps.core.layout import Piece, Shard, TensorSpec
+from hpcps.engine.server.rules import ELEMENTWISE, describe_optimizer, make_rule
 from hpcps.errors import ProtocolError
 from hpcps.protocol.update_rule import Rule, RuleSpec
-from hpcps.torch.server.rules import ELEMENTWISE, describe_optimizer, make_rule
 
 SIZES = (7, 33, 1)
 TENSORS = tuple(

@@ -15,6 +15,7 @@ from pushes import push_header
 from hpcps.comm.channel import Bytes, Message, Push, RequestHandle
 from hpcps.core.config import RunConfig, StalenessConfig, WindowConfig
 from hpcps.core.layout import Piece, Roles, Route, Shard, TensorSpec
+from hpcps.engine.server.rules import TorchRule
 from hpcps.errors import ProtocolError
 from hpcps.kernels import checksum
 from hpcps.protocol.arrays import describe_arrays, pack_arrays, read_arrays
@@ -26,7 +27,6 @@ from hpcps.protocol.update_rule import Rule, RuleSpec
 from hpcps.server.context import ServerContext
 from hpcps.server.parts import ServerParts, ShardTransfer
 from hpcps.server.stats import ServerStats
-from hpcps.torch.server.rules import TorchRule
 from hpcps.transport.link import Link
 from hpcps.transport.timeline import Timeline
 

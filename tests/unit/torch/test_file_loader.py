@@ -136,7 +136,7 @@ def test_a_resume_in_another_order_is_refused(files: Path, tmp_path: Path, monke
         with pytest.raises(DataError, match="another order.* lanes=6, buffer_rows=150 and shuffle=True"):
             run(**options)
     with monkeypatch.context() as patch, pytest.raises(DataError, match="another order"):
-        patch.setattr("hpcps.torch.files.parquet._BLOCKS_PER_LANE", 1)  # as if a release had cut the files elsewhere
+        patch.setattr("hpcps.datasets.files.parquet._BLOCKS_PER_LANE", 1)  # as if a release had cut the files elsewhere
         run()
     assert pooled(run(), 0) == whole[600:]
 

@@ -10,9 +10,9 @@ from ranks import run_ranks
 
 import hpcps.torch as ht
 from hpcps.core.layout import TensorSpec
+from hpcps.engine.model.trained_model import Sharding, choose_servers
 from hpcps.errors import ConfigError, PlanMismatchError
 from hpcps.runtime.job import Job
-from hpcps.torch.model.trained_model import Sharding, choose_servers
 
 SPECS = (
     TensorSpec(name="embedding.weight", numel=6000, dtype="float32", param_group=0),

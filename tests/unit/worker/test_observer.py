@@ -14,8 +14,8 @@ import hpcps.torch as ht
 from hpcps.comm.channel import Channel
 from hpcps.core.config import EmulateConfig, RunConfig
 from hpcps.core.units import GiB, MiB
+from hpcps.engine.device.devices import memory_meter
 from hpcps.runtime.job import Job
-from hpcps.torch.device.devices import memory_meter
 from hpcps.transport.link import LinkUse
 from hpcps.worker.observer import Observer
 
@@ -146,7 +146,7 @@ def test_the_memory_of_a_device(monkeypatch: pytest.MonkeyPatch) -> None:
         memory_reserved=lambda device: 400,
         reset_peak_memory_stats=resets.append,
     )
-    monkeypatch.setattr("hpcps.torch.device.devices.torch.cuda", fake)
+    monkeypatch.setattr("hpcps.engine.device.devices.torch.cuda", fake)
     assert memory_meter("cuda:1")() == (300, 900)
     assert [(device.type, device.index) for device in resets] == [("cuda", 1)]
 

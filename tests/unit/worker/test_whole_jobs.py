@@ -11,9 +11,9 @@ from ranks import run_ranks
 import hpcps
 import hpcps.torch as ht
 from hpcps.core.config import RunConfig
+from hpcps.engine.gradient.sharded import ShardedGradient
 from hpcps.errors import DataError
 from hpcps.runtime.job import Job
-from hpcps.torch.gradient.sharded import ShardedGradient
 
 pytestmark = pytest.mark.usefixtures("both_places")
 

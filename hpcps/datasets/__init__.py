@@ -1,0 +1,1 @@
+"""Datasets of files. They know of no job."""
