@@ -21,6 +21,8 @@ logger = logging.getLogger(__name__)
 
 _WARN_S = 60.0
 """Interval of the warnings about a long wait."""
+_IDLE_S = 0.001
+"""A process that is its own server sleeps so long without work: the threads that save need the GIL."""
 
 
 class RequestHandle:
@@ -123,10 +125,13 @@ class Inbox:
         limit_s = self.deadline_s if deadline_s is None else deadline_s
         if self.run_server_once is not None:
             while not until():
-                if not self.run_server_once() and time.monotonic() > began_s + limit_s:
+                if self.run_server_once() or until():
+                    continue
+                if time.monotonic() > began_s + limit_s:
                     raise DeadlineError(
                         f"cannot continue: waited for {what}; the only process has nothing to do", op=what
                     )
+                time.sleep(_IDLE_S)
             return
         with self._changed:
             self._until = until

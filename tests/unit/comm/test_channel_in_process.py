@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 from faults import Faults, Network
 
+from hpcps.comm import inbox
 from hpcps.comm.channel import BulkMessage, Channel, Control, Event, Message, PullResponse, Push
 from hpcps.errors import ChannelError, DeadlineError
 
@@ -210,3 +211,12 @@ def test_an_abort_reaches_all_ranks(job: Job) -> None:
     for end in (*job.servers, *job.workers):
         with pytest.raises(ChannelError, match="cannot continue at rank .*rank 2 aborted the job with code 4"):
             end.take()
+
+
+def test_a_process_that_is_its_own_server_sleeps_only_while_that_has_no_work(monkeypatch: pytest.MonkeyPatch) -> None:
+    had_work, sleeps = [True, False, True, False], []
+    monkeypatch.setattr(inbox.time, "sleep", lambda _: sleeps.append(len(had_work)))
+    own = inbox.Inbox(0, deadline_s=10.0)
+    own.run_server_once = lambda: had_work.pop(0)
+    own.wait(lambda: not had_work, "a checkpoint")
+    assert sleeps == [2]
