@@ -19,6 +19,9 @@ from hpcps.errors import ConfigError
 
 __all__ = ["FTRL", "RowWiseAdagrad"]
 
+_BLOCK_ELEMS = 1 << 16
+"""For each thread."""
+
 
 class _RowOptimizer(torch.optim.Optimizer, ABC):
     """Applies a dense update to a whole parameter, or to the rows of its sparse gradient, in at least float32."""
@@ -77,7 +80,9 @@ class _RowOptimizer(torch.optim.Optimizer, ABC):
                 tensors[name][ids] = value
         else:
             weight = param.to(dtype)
-            self._update_(weight, grad.to_dense().to(dtype), tensors, options)
+            grad = grad.to_dense().to(dtype)
+            for at in _blocks(param):
+                self._update_(weight[at], grad[at], {name: value[at] for name, value in tensors.items()}, options)
             if weight is not param:
                 param.copy_(weight)
 
@@ -200,6 +205,14 @@ class FTRL(_RowOptimizer):
         in_use = square != 0
         weight.copy_(moved.where(in_use, weight))
         penalty.copy_((clipped + l2 * moved).where(in_use, penalty))
+
+
+def _blocks(param: torch.Tensor) -> list[Any]:
+    """Return indices that cover a parameter's rows. On a CPU, the intermediate results of a block stay in the cache."""
+    if not param.is_cpu or param.numel() <= _BLOCK_ELEMS:
+        return [...]
+    size = max(1, _BLOCK_ELEMS * torch.get_num_threads() * len(param) // param.numel())
+    return [slice(start, start + size) for start in range(0, len(param), size)]
 
 
 def _row_mean(values: torch.Tensor) -> torch.Tensor:
