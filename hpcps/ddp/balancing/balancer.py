@@ -234,7 +234,10 @@ class Balancer:
     def _learn(self) -> None:
         """Agree on what the examination has found. Collective over the workers."""
         modules = self.offload.modules
+        before = set(modules.served)
         modules.agree(has_moved=self._has_moved)
+        if before - modules.served.keys():  # its parts are next, and may need several tests too
+            self._wait_steps = 1
         self._has_moved = False
         self.has_refused = False
         if not modules.served:

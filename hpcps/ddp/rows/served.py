@@ -153,11 +153,12 @@ class ServedModules:
             self._tested.add(tested)
             before, num_changes = self._states.get(name, (state, 0))
             self._states[name] = state, 0 if state == before else num_changes + 1
+            changed = next(iter(changes(before[0], state[0])), "a number among its arguments")
             self.is_testing = True
             began_s = self.now_s(candidate.device)
             try:
                 with self._worker.metrics.waiting():
-                    self._admitted[name] = candidate, self._admit(name, candidate, forward, call)
+                    self._admitted[name] = candidate, self._admit(name, candidate, forward, call, changed)
             except Refusal as refusal:
                 self._refuse(name, candidate, refusal)
             finally:
@@ -241,8 +242,10 @@ class ServedModules:
         self.served[name] = Served(str(candidate), facts, state, params, digest, call_frac, frac)
         self.refused.pop(name, None)
 
-    def _admit(self, name: Name, candidate: Candidate, forward: Callable[..., Any], call: Call) -> Admission:
-        reason = self._objection(name, candidate)
+    def _admit(
+        self, name: Name, candidate: Candidate, forward: Callable[..., Any], call: Call, changed: str
+    ) -> Admission:
+        reason = self._objection(name, candidate, changed)
         is_sharded = candidate.reduced is None
         if not (self._holds_on_all(not reason) if is_sharded else not reason):
             raise Refusal(reason or ELSEWHERE)
@@ -253,7 +256,7 @@ class ServedModules:
             self._compare_workers(candidate, admission, differing=())
         return admission
 
-    def _objection(self, name: Name, candidate: Candidate) -> str:
+    def _objection(self, name: Name, candidate: Candidate, changed: str) -> str:
         params = [each for each in candidate.module.parameters() if each.requires_grad]
         if candidate.reduced is not None and any(id(each) not in candidate.reduced for each in params):
             return "has a parameter that each rank trains by itself"
@@ -261,7 +264,7 @@ class ServedModules:
             return "has a parameter whose local gradient the script reads, by a hook or torch.autograd.grad"
         if any(layer._backward_hooks or layer._backward_pre_hooks for layer in list(candidate.module.modules())[1:]):
             return "has a layer with a backward hook"
-        return "has settings that keep changing" if self._states[name][1] > _MAX_CHANGES else ""
+        return f"has settings that keep changing ({changed})" if self._states[name][1] > _MAX_CHANGES else ""
 
     def _gather(self, value: float) -> Any:
         return self._worker.client.gather([value], "the other workers to test a module")[:, 0]

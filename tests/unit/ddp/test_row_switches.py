@@ -128,6 +128,7 @@ def test_a_module_that_is_told_the_step_has_its_layers_served(switch):
     between = centered(lambda model, step: max(0, model.weight + step - 12) / NUM_STEPS)
     run = check(training(between, switch, schedule=float))
     assert "rows of first (Sequential), last (Linear) for slower ones; Net has settings that keep changing" in run.notes
+    assert f"keep changing ({'weight' if switch is by_attribute else 'a number among its arguments'})" in run.notes
     assert run.ranks[0].sizes[12:] == [12] * (NUM_STEPS - 12)
 
 
