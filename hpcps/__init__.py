@@ -17,7 +17,7 @@ __all__ = ["HDF5Dataset", "__version__", "init", "run"]
 
 _T = TypeVar("_T")
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 
 
 def init(**settings: object) -> Job:
