@@ -66,7 +66,7 @@ class Speeds:
         self._steps = History(len(workers), num_kept=max(config.history_steps, config.warmup_steps), width=2)
         self.links = History(len(workers), num_kept=KEPT_LINKS, width=1)
         # A profile states the error of a slope; a run must not follow it.
-        self.fit = SpeedFit(len(workers), slope_sigmas=0.0 if config.purpose.needs_exact_times else 2.0)
+        self.fit = SpeedFit(len(workers), slope_sigmas=0.0 if config.purpose.stops_script else 2.0)
         self.num_steps = 0
         self.is_timed = False
         self._unfitted_s = 0.0

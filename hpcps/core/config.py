@@ -52,15 +52,14 @@ class Purpose(NamedTuple):
     """How a job of ``hpcps probe`` or ``hpcps compare`` differs from training. Other modules ask for these effects.
 
     Args:
-        stops_script: hpcps ends the script after some batch, and saves nothing.
-        needs_exact_times: step times are the result, so no estimate may replace them.
+        stops_script: hpcps ends the script after some batch, and saves nothing. Step times are the result, so no
+            estimate may replace them.
         alternates_sizes: local batch sizes vary around equal ones, which separates fixed time from time per sample.
         records_gradients: the first gradients are saved.
         num_batches: global batches until the stop; 0: until the speeds are measured.
     """
 
     stops_script: bool
-    needs_exact_times: bool
     alternates_sizes: bool
     records_gradients: bool
     num_batches: int
@@ -98,7 +97,6 @@ class CapacityConfig(Section, frozen=True, kw_only=True):
         """What ``hpcps probe`` or ``hpcps compare`` asks of the job."""
         return Purpose(
             stops_script=self.probe,
-            needs_exact_times=self.probe,
             alternates_sizes=self.probe and not self.compare_batches,
             records_gradients=self.compare_batches > 0,
             num_batches=self.compare_batches,

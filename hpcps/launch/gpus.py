@@ -15,9 +15,7 @@ __all__ = ["ASK_HOST", "count_gpus", "count_remote_gpus"]
 _DEVICE_FILES = ("nvidiactl", "kfd", "dri", "dxg", "accel")
 """Device files of NVIDIA, AMD, Intel, WSL and other accelerators. Without any, the slow import of torch is skipped."""
 _ASK_TORCH = (
-    (
     "from hpcps.engine.device.devices import accelerator as a; print('GPUs:', a().device_count() if a() else 0)"
-)
 )
 ASK_HOST = "import os; from hpcps.launch.gpus import count_gpus; print('GPUs:', count_gpus(os.environ))"
 """The program that `count_remote_gpus` needs on each host."""

@@ -216,7 +216,7 @@ def _connect(process: ProcessState, world: World, config: RunConfig) -> RankCont
         roles.workers,
         config.comm,
         link_bytes_per_s=Emulation(config).link_bytes_per_s,
-        is_probe=config.capacity.purpose.needs_exact_times,
+        is_probe=config.capacity.purpose.stops_script,
     )
     process.aborter = Aborter(rank, channel.abort)
     events = _open_events(directory, config, rank=rank, role=role, hosts=hosts, began_s=world.ranks[0].began_s)

@@ -45,7 +45,11 @@ def diagnose(run: RunEvents) -> Diagnosis:
         evidence.note(event)
     diagnosis = evidence.diagnose(steps)
     if diagnosis is None:
-        remedy = "load batches with a DistributedLoader, which counts them" if steps else "wait until training starts"
+        remedy = (
+            "load batches with a DistributedLoader, which counts them"
+            if steps
+            else "train for more steps, or wait for them"
+        )
         raise DataError(f"cannot diagnose run {str(run.folder)!r}: got no step with samples, need some; {remedy}")
     return diagnosis
 

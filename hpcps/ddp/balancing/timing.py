@@ -97,7 +97,7 @@ class Timing:
         self._step_samples = 0
         self._num_elems = 0
         # A probe needs absolute times, and training needs their ratios.
-        self._pools_width = worker.num_workers > 1 and not worker.config.capacity.purpose.needs_exact_times
+        self._pools_width = worker.num_workers > 1 and not worker.config.capacity.purpose.stops_script
         self._sizes: list[int] = []
         self._passes = [0, 0]
         """The samples and input elements of all forward passes on the current batch."""
