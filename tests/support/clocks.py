@@ -22,6 +22,7 @@ TICK_S = 1e-6
 MEASURING = (
     "hpcps.ddp.balancing.",
     "hpcps.ddp.rows.served",
+    "hpcps.engine.",
     "hpcps.torch.",
     "hpcps.worker.",
     "hpcps.worker.encoders",

@@ -155,7 +155,7 @@ def test_one_worker_is_not_told_to_use_fewer() -> None:
 
 
 def test_a_run_without_steps_cannot_be_diagnosed() -> None:
-    with pytest.raises(DataError, match=r"cannot diagnose run 'x': got no step with samples, need some; wait until"):
+    with pytest.raises(DataError, match=r"cannot diagnose run 'x': got no step with samples, need some; train"):
         diagnose(RunEvents(folder=Path("x")))
 
 
