@@ -15,17 +15,14 @@ from transformers import Trainer, TrainerCallback, TrainingArguments
 
 
 class Model(Network):
-    num_samples = 0
-
     def forward(self, inputs: torch.Tensor) -> dict[str, torch.Tensor]:
-        self.num_samples += len(inputs)
         return {"loss": super().forward(inputs)} if self.training else super().forward(inputs)
 
 
 class Clock(TrainerCallback):
     def on_step_end(self, *_: object, **__: object) -> None:
-        steps.append((time.monotonic(), model.num_samples))
-        model.num_samples = 0
+        # The samples that it has drawn: a count in the model would keep the micro-batches on their workers.
+        steps.append((time.monotonic(), course.batch // len(course.speeds)))
 
 
 course, out, steps = COURSES[sys.argv[1]], Path(sys.argv[2]), []
