@@ -110,3 +110,4 @@ trainer.add_callback(timer)
 trainer.train()
 trained = [param.detach().flatten() for param in trainer.model.parameters() if param.requires_grad]
 timer.clock.save(parameters=torch.cat(trained).tolist(), s_star=measure_s_star(trainer.model))
+torch.distributed.destroy_process_group()  # otherwise a thread of gloo may abort the process at its exit
