@@ -22,7 +22,7 @@ BUDGETS = {
     "ddp": 4329,
     "demo": 143,
     "embedding": 3065,
-    "engine": 7752,
+    "engine": 7754,
     "exchange": 812,
     "files": 101,
     "forecast": 550,

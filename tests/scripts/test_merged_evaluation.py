@@ -137,8 +137,16 @@ def saved_values(model):
 def evaluated_values(model):
     with torch.no_grad():
         model.eval()(DATA.tensors[0])
+    nn.Identity()(DATA.tensors[0])  # as a transform of the validation data does
     model.train()
     return flat(model)
+
+
+def values_before_an_undone_edit(model):
+    values = saved_values(model)
+    for param in model.parameters():
+        param.data.mul_(0.9).div_(0.9)
+    return values
 
 
 def values_after_a_swap(model):
@@ -148,7 +156,7 @@ def values_after_a_swap(model):
     return flat(model)
 
 
-@pytest.mark.parametrize("read", [saved_values, evaluated_values, values_after_a_swap])
+@pytest.mark.parametrize("read", [saved_values, evaluated_values, values_after_a_swap, values_before_an_undone_edit])
 @pytest.mark.parametrize("place", ["before the step", "after the step", "between two steps of a batch"])
 def test_workers_that_read_while_others_train_get_the_last_merged_model(place, read):
     def worker(job, readers):
@@ -173,6 +181,41 @@ def test_workers_that_read_while_others_train_get_the_last_merged_model(place, r
     assert not torch.equal(first[1], third[1]) and torch.equal(first[2], third[2])
     assert not torch.equal(first[2], flat(make_model()))
     assert torch.equal(first[0], run_ranks(lambda job: worker(job, ()), num_workers=4, config=config).results[0][0])
+
+
+def test_what_all_workers_write_after_one_has_read_stays():
+    def worker(job):
+        model = make_model()
+        optimizer, train, _ = prepare(job, model)
+        for _ in job.epochs(1):
+            for index, (x, y) in enumerate(train):
+                if index == 6:
+                    found = model[0].weight[0, 0].item()
+                step(model, optimizer, x, y)
+                if index == 5:
+                    if job.is_first:
+                        model.state_dict()
+                    model[0].weight.data[0, 0] = 0
+        return found
+
+    assert run_ranks(worker, num_workers=4, config=settings(merge=AT_ONCE)).results == [0] * 4
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_one_worker_saves_the_merged_model_before_all_leave_the_loop(mode):
+    def worker(job):
+        model = make_model()
+        optimizer, train, _ = prepare(job, model)
+        for _ in job.epochs(1):
+            for index, (x, y) in enumerate(train):
+                if index == 5:
+                    saved = saved_values(model) if job.is_first else None
+                    break
+                step(model, optimizer, x, y)
+        return saved, flat(model)
+
+    saved, final = run_ranks(worker, num_workers=4, config=MODES[mode]).results[0]
+    assert torch.equal(saved, final)
 
 
 @pytest.mark.parametrize("mode", MODES)

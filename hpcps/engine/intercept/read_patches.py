@@ -10,7 +10,7 @@ import functools
 import threading
 import warnings
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Set
 from typing import Any, TypeAlias
 
 import torch
@@ -31,7 +31,7 @@ _METHODS = ("state_dict", "load_state_dict", "named_parameters", "train", "_appl
 class _Watchers(threading.local):
     current: ReadWatcher | None = None
     hook: RemovableHandle | None = None
-    once: Callable[[], None] | None = None
+    once: tuple[Callable[[], None], Set[torch.nn.Module]] | None = None
     note: weakref.WeakMethod[Callable[[torch.nn.Module], None]] | None = None
 
 
@@ -52,9 +52,9 @@ def watch_reads(watcher: ReadWatcher | None) -> None:
         _install()
 
 
-def before_gradients(call: Callable[[], None] | None) -> None:
-    """Call a function before this watched thread's next forward pass with gradients; None cancels that."""
-    _watchers.once = call
+def before_gradients(call: Callable[[], None] | None, modules: Set[torch.nn.Module] = frozenset()) -> None:
+    """Call a function before this watched thread next runs one of some modules with gradients; None cancels that."""
+    _watchers.once = None if call is None else (call, modules)
 
 
 @contextlib.contextmanager
@@ -96,8 +96,8 @@ def _before_forward(module: torch.nn.Module, _: object) -> None:
         return
     if not torch.is_grad_enabled():
         _watchers.current(module, "forward")
-    elif _watchers.once is not None:
-        call, _watchers.once = _watchers.once, None
+    elif _watchers.once is not None and not _watchers.once[1].isdisjoint(module.modules()):  # a wrapper may be compiled
+        (call, _), _watchers.once = _watchers.once, None
         call()
 
 

@@ -33,6 +33,8 @@ logger = logging.getLogger(__name__)
 _SAMPLED_TENSORS = 8
 _SAMPLED_VALUES = 16
 _WATCHED_VALUES = 1024
+_UNDONE_EPS = 4
+"""The rounding that is left of a change and its inverse, as of a schedule-free optimizer's ``eval`` and ``train``."""
 _MAX_UNDONE = 8
 """Merges of a shard in a row. With few parameters, a step may undo one by chance."""
 TORCH_STATE = frozenset(
@@ -157,8 +159,7 @@ class ShardParameters:
     def lend(self, shards: Iterable[tuple[Shard, Array]], skipped: Collection[int]) -> Callable[[], None]:
         """Replace the values of all parameters but some, until the returned function is called.
 
-        That function restores the bits. It carries a small edit over, such as the rounding of a change that the script
-        has undone, and keeps a large one, such as loaded weights.
+        That function restores the bits, apart from the values that the script has written and not undone.
         """
         params = {index: param for index, param in enumerate(self._params) if index not in skipped}
         own = [_on_host(param) for param in params.values()]
@@ -169,9 +170,9 @@ class ShardParameters:
 
         def restore() -> None:
             for param, before, given in zip(params.values(), own, lent, strict=True):
-                edit = param.data.cpu() - given
-                if edit.norm() < before.dist(given):
-                    param.data.copy_(before.where(edit == 0, before + edit))
+                now = param.data.cpu()
+                is_undone = now.dist(given) <= _UNDONE_EPS * torch.finfo(given.dtype).eps * given.norm()
+                param.data.copy_(before if is_undone else before.where(now == given, now))
 
         return restore
 

@@ -67,7 +67,7 @@ class MergedReads(Pauses):
         if self.is_split:
             self.end_pass()
             self._is_fetched = True
-            before_gradients(self.begin_pass)
+            before_gradients(self.begin_pass, self._trained)
 
     def begin_pass(self, *, may_be_last: bool = False) -> None:
         self._is_fetched = False
@@ -75,8 +75,8 @@ class MergedReads(Pauses):
         super().begin_pass(may_be_last=may_be_last)
 
     def end_pass(self) -> None:
-        if self._is_fetched:  # the script has left its loop
-            self.begin_pass()
+        before_gradients(self._give_back if self.is_split else None, self._trained)
+        self._is_fetched = False  # if the script has left its loop, a reader at the top of it still gets a merge
         super().end_pass()
 
     def after_step(self) -> None:
@@ -114,8 +114,9 @@ class MergedReads(Pauses):
 
     def _on_method(self, module: torch.nn.Module, method: str) -> None:
         if self._is_fetched and method == "forward":
-            return
-        if method in _METHODS and self._is_watching and self._may_merge:
+            if module.training and module in self._trained:  # it may wait for the group, as SyncBatchNorm does
+                self.begin_pass()
+        elif method in _METHODS and self._is_watching and self._may_merge:
             # The forward pass of a wrapper calls that of the model.
             parts = [module] if method == "forward" else list(module.modules())
             is_trained = not self._trained.isdisjoint(parts)
@@ -124,7 +125,7 @@ class MergedReads(Pauses):
             elif is_trained or (method != "forward" and any(type(each) in self._classes for each in parts)):
                 self.on_read()
                 if not self._is_fetched:  # a script may have no loader, or several steps in a batch
-                    before_gradients(self._give_back)
+                    before_gradients(self._give_back, self._trained)
 
     def _on_question(self, question: Pause) -> None:
         self._asked_step = max(self._asked_step, question.step)
