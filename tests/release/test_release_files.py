@@ -56,7 +56,7 @@ def unpack(name: str, folder: Path) -> Path:
     return folder
 
 
-@pytest.fixture(scope="module", params=["8d0fb8c", "7f8bbc2", "6333a8f", "42318574"])
+@pytest.fixture(scope="module", params=["8d0fb8c", "7f8bbc2", "6333a8f", "42318574", "0.4.0"])
 def release(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return unpack(request.param, tmp_path_factory.mktemp("release"))
 
@@ -238,7 +238,7 @@ def plain_group(group: int, num_steps: int) -> tuple[torch.Tensor, dict]:
 
 
 @pytest.mark.parametrize(("sync_mode", "groups"), [("hybrid", [0, 0, 1, 1]), ("sync", [0, 0])])
-@pytest.mark.parametrize("name", ["6333a8f", "42318574"])
+@pytest.mark.parametrize("name", ["6333a8f", "42318574", "0.4.0"])
 def test_groups_resume_with_their_own_optimizer_states(
     name: str, sync_mode: str, groups: list[int], tmp_path: Path
 ) -> None:
@@ -270,7 +270,8 @@ def test_events_open_whole(release: Path) -> None:
             line["config"]["comm"].pop("pipeline", None)
             line["config"]["compression"].pop("hold_steps", None)
             line["config"]["capacity"].pop("compare_even", None)
-            del line["config"]["guard" if "guard" in line["config"] else "divergence"]
+            line["config"].pop("guard", None)
+            line["config"].pop("divergence", None)
         assert is_within(line, read[key]), key
     assert len(lines) - len(others) == 2 * 1000, "the other steps are in HDF5 tables"
     assert {rank: steps.step.tolist() for rank, steps in run.by_rank().items()} == {
