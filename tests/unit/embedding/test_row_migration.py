@@ -50,8 +50,9 @@ def test_rows_migrate_from_a_server_that_becomes_slow(
 
     outcome = run("20:s1=3e4")
     reasons = [fields["reason"] for fields in outcome.of_event("rows")]
-    assert len(reasons) >= 1
-    assert all(re.search("the new split is [5-9][0-9]%, [0-4]?[0-9]%$", reason) for reason in reasons[:1])
+    # Before the 20th step both servers take their real time, by which a busy host may move rows either way.
+    away = [reason for reason in reasons if re.search(r"server 1 takes [1-9][0-9]+\.[0-9] ms", reason)]
+    assert away and re.search("the new split is [5-9][0-9]%, [0-4]?[0-9]%$", away[0])
     if mode == "sync":
         torch.testing.assert_close(outcome.results[0], run().results[0], rtol=0, atol=0)
 
