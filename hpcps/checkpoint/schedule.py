@@ -6,8 +6,10 @@ import math
 
 __all__ = ["Schedule"]
 
-_MARGIN_S, _MARGIN_FRAC = 60.0, 0.1
-"""A job stops this long before its time limit, or this fraction of the limit if that is shorter."""
+_MARGIN_S, _MARGIN_FRAC = 60.0, 0.25
+"""A job stops this long before its time limit, or this fraction of the limit if that is shorter. However short the job
+is, its ranks need several seconds to exit, and only then can it be requeued.
+"""
 _RETRY_DIVISOR = 8
 """After a skipped checkpoint, the next one is due after the usual interval divided by this."""
 _REPLICA_INTERVAL_S, _REPLICA_BACKOFF = 2.0, 5.0

@@ -18,7 +18,7 @@ def test_a_skipped_checkpoint_is_retried_sooner() -> None:
 
 
 def test_the_time_limit_leaves_time_for_the_prefetched_steps() -> None:
-    schedule = make(time_limit_s=100.0)  # the margin is 10 s
+    schedule = make(time_limit_s=120.0)  # the margin is 30 s
     found = []
     for now_s in (50.0, 59.0, 67.0, 68.0):
         schedule.note_safe_point(now_s)
