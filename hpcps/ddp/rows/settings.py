@@ -47,7 +47,8 @@ def settings_of(module: torch.nn.Module) -> Settings:
             found[key] = value.item()
         else:
             # A length is no number of the model: a cache may grow in any micro-batch.
-            found[key] = (len(value),) if isinstance(value, (list, tuple, deque, dict, set)) else _label(value)
+            base = _container(type(value))
+            found[key] = (base.__len__(value),) if base else _label(value)
             if len(key) < _MAX_KEY and id(value) not in seen:
                 seen.add(id(value))
                 for name, each in _items(value):
@@ -57,7 +58,7 @@ def settings_of(module: torch.nn.Module) -> Settings:
     for path, layer in module.named_modules():
         kind, attributes = type(layer), vars(layer)
         if kind not in methods:
-            methods[kind] = _label(inspect.unwrap(kind.forward))
+            methods[kind] = _label(_forward_of(kind))
             for scope, name in variables_of(kind):  # type: ignore[arg-type]
                 add((kind.__name__, name), scope.get(name))
         found[path,] = kind, _label(inspect.unwrap(layer.forward)) if "forward" in attributes else methods[kind]
@@ -92,18 +93,31 @@ def _label(value: object) -> str:
 
 def _items(value: Any) -> list[tuple[Any, Any]]:
     """Return a copy, because another thread may change an object that a module refers to."""
-    if isinstance(value, list | tuple | deque):
-        return list(enumerate(tuple(value))) if len(value) <= _MAX_ITEMS else []
-    if not isinstance(value, dict):
+    base = _container(type(value))
+    if base in (list, tuple, deque):
+        return list(enumerate(tuple(base.__iter__(value)))) if base.__len__(value) <= _MAX_ITEMS else []
+    if base is not dict:
         is_opaque = isinstance(value, _OPAQUE) or callable(value) or type(value).__module__.startswith("torch.")
         value = {} if is_opaque else getattr(value, "__dict__", {})
-    return [each for each in list(value.items()) if isinstance(each[0], _PLAIN)] if len(value) <= _MAX_ITEMS else []
+    items = list(dict.items(value)) if dict.__len__(value) <= _MAX_ITEMS else []
+    return [each for each in items if isinstance(each[0], _PLAIN)]
+
+
+@functools.lru_cache(maxsize=1024)
+def _container(kind: Any) -> Any:
+    """Return the built-in container of which a class is one, or None. The methods of a subclass may raise."""
+    return next((each for each in (list, tuple, deque, dict, set) if issubclass(kind, each)), None)
+
+
+def _forward_of(kind: Any) -> Any:
+    """That of a TorchScript module is a descriptor that raises without an instance."""
+    return inspect.unwrap(next(vars(each)["forward"] for each in kind.__mro__ if "forward" in vars(each)))
 
 
 @functools.lru_cache(maxsize=1024)
 def variables_of(kind: Any) -> list[tuple[dict[str, Any], str]]:
     """Return the scope and name of each global variable that the ``forward`` method of a class names."""
-    forward = inspect.unwrap(kind.forward)
+    forward = _forward_of(kind)
     code = dis.get_instructions(forward) if isinstance(forward, FunctionType) else []
     names = {each.argval for each in code if each.opname == "LOAD_GLOBAL" and each.argval in forward.__globals__}
     return [(forward.__globals__, name) for name in sorted(names)]

@@ -14,6 +14,7 @@ from torch import nn
 from hpcps.ddp.balancing import balancer
 from hpcps.ddp.rows.admission import admit
 from hpcps.ddp.rows.calls import Call, Refusal
+from hpcps.ddp.rows.settings import changes, settings_of
 from hpcps.errors import DataError
 
 NUM_STEPS = 24
@@ -121,6 +122,26 @@ def test_a_harmless_switch_leaves_the_whole_module_served():
     run = check(training(lambda model, values, _: values * (1 + model.weight), by_attribute))
     assert list(run.ranks[0].session._offload.modules.served.values())[-1].title == "Net"
     assert run.ranks[0].sizes[-1] == 12
+
+
+def test_settings_are_read_without_the_methods_of_a_container_subclass():
+    class Irrep(tuple):  # as in e3nn
+        def __len__(self):
+            raise NotImplementedError
+
+    model = nn.Identity()
+    model.irreps = [Irrep((1, 1))]
+    before = settings_of(model)
+    model.irreps = [Irrep((1, -1))]
+    assert changes(before, settings_of(model)) == {"irreps.0.1": -1}
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit.*deprecated")
+def test_the_settings_of_a_model_with_a_torchscript_layer_can_be_read():
+    model = nn.Sequential(torch.jit.script(nn.Linear(2, 2)), nn.Dropout(0.1))
+    before = settings_of(model)
+    model[1].p = 0.2
+    assert changes(before, settings_of(model)) == {"1.p": 0.2}
 
 
 @pytest.mark.parametrize("switch", [by_attribute, lambda _, value: value], ids=["attribute", "argument"])
