@@ -19,7 +19,7 @@ BUDGETS = {
     "coordinator": 2014,
     "core": 2087,
     "datasets": 1634,
-    "ddp": 4337,
+    "ddp": 4339,
     "demo": 143,
     "embedding": 3065,
     "engine": 7754,

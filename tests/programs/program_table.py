@@ -45,7 +45,7 @@ PROGRAMS = [
     Program("geometric", "PyTorch Geometric", "torch-geometric", "nothing", "(GCNConv) fails for a part of its batch"),
     Program("monai", "MONAI", "monai", *rows_of("UNet")),
     Program("speechbrain", "SpeechBrain", "speechbrain", *rows_of("Sequential, Linear")),
-    Program("mace", "MACE", "mace-torch", "nothing", "InteractionBlock) fails for a part of its batch"),
+    Program("mace", "MACE", "mace-torch", "nothing", "EmbeddingBlock) has a TorchScript layer"),
     Program("torchdata", "torchdata", "torchdata", *rows_of("Sequential")),
     Program("webdataset", "WebDataset", "webdataset", *rows_of("Sequential")),
     Program("lightning", "Lightning", "lightning", *rows_of("net (Sequential)")),

@@ -264,6 +264,8 @@ class ServedModules:
             return "has a parameter whose local gradient the script reads, by a hook or torch.autograd.grad"
         if any(layer._backward_hooks or layer._backward_pre_hooks for layer in list(candidate.module.modules())[1:]):
             return "has a layer with a backward hook"
+        if any(isinstance(layer, torch.jit.ScriptModule) for layer in candidate.module.modules()):
+            return "has a TorchScript layer, whose state cannot be tested"
         return f"has settings that keep changing ({changed})" if self._states[name][1] > _MAX_CHANGES else ""
 
     def _gather(self, value: float) -> Any:
