@@ -47,7 +47,7 @@ def settings_of(module: torch.nn.Module) -> Settings:
             found[key] = value.item()
         else:
             # A length is no number of the model: a cache may grow in any micro-batch.
-            base = _container(type(value))
+            base = _container(type(value))  # type: ignore[arg-type]
             found[key] = (base.__len__(value),) if base else _label(value)
             if len(key) < _MAX_KEY and id(value) not in seen:
                 seen.add(id(value))
@@ -93,7 +93,7 @@ def _label(value: object) -> str:
 
 def _items(value: Any) -> list[tuple[Any, Any]]:
     """Return a copy, because another thread may change an object that a module refers to."""
-    base = _container(type(value))
+    base = _container(type(value))  # type: ignore[arg-type]
     if base in (list, tuple, deque):
         return list(enumerate(tuple(base.__iter__(value)))) if base.__len__(value) <= _MAX_ITEMS else []
     if base is not dict:
