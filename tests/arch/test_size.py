@@ -22,7 +22,7 @@ BUDGETS = {
     "ddp": 4339,
     "demo": 143,
     "embedding": 3065,
-    "engine": 7754,
+    "engine": 7761,
     "exchange": 812,
     "files": 101,
     "forecast": 550,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import time
+from functools import partial
 
 import pytest
 import torch
@@ -142,6 +143,12 @@ def evaluated_values(model):
     return flat(model)
 
 
+def values_evaluated_with_gradients(model):
+    model.eval()(DATA.tensors[0])
+    model.train()
+    return flat(model)
+
+
 def values_before_an_undone_edit(model):
     values = saved_values(model)
     for param in model.parameters():
@@ -156,7 +163,16 @@ def values_after_a_swap(model):
     return flat(model)
 
 
-@pytest.mark.parametrize("read", [saved_values, evaluated_values, values_after_a_swap, values_before_an_undone_edit])
+@pytest.mark.parametrize(
+    "read",
+    [
+        saved_values,
+        evaluated_values,
+        values_evaluated_with_gradients,
+        values_after_a_swap,
+        values_before_an_undone_edit,
+    ],
+)
 @pytest.mark.parametrize("place", ["before the step", "after the step", "between two steps of a batch"])
 def test_workers_that_read_while_others_train_get_the_last_merged_model(place, read):
     def worker(job, readers):
@@ -181,6 +197,44 @@ def test_workers_that_read_while_others_train_get_the_last_merged_model(place, r
     assert not torch.equal(first[1], third[1]) and torch.equal(first[2], third[2])
     assert not torch.equal(first[2], flat(make_model()))
     assert torch.equal(first[0], run_ranks(lambda job: worker(job, ()), num_workers=4, config=config).results[0][0])
+
+
+def test_a_script_that_trains_in_eval_mode_keeps_its_replicas_equal_after_one_has_read():
+    def worker(job):
+        model = make_model().eval()
+        optimizer, train, _ = prepare(job, model)
+        for _ in job.epochs(1):
+            for index, (x, y) in enumerate(train):
+                if index == 5 and job.is_first:
+                    model.state_dict()
+                step(model, optimizer, x, y)
+                if index == 5:
+                    found = flat(model)
+        return found
+
+    first, second, third, _ = run_ranks(worker, num_workers=4, config=settings(merge=AT_ONCE)).results
+    assert torch.equal(first, second) and not torch.equal(first, third)
+
+
+def test_a_pass_without_gradients_in_training_mode_belongs_to_the_step():
+    """As for pseudo-labels. It may wait for the group, so it neither merges nor borrows."""
+
+    def worker(job, labels):
+        model = make_model()
+        optimizer, train, _ = prepare(job, model)
+        seen = []
+        for _ in job.epochs(1):
+            for x, y in train:
+                if labels:
+                    with torch.no_grad():
+                        model(x)
+                seen.append(flat(model))
+                step(model, optimizer, x, y)
+        return seen
+
+    config = settings(merge=AT_ONCE)
+    found, plain = (run_ranks(partial(worker, labels=each), num_workers=4, config=config) for each in (True, False))
+    torch.testing.assert_close(found.results, plain.results, rtol=0, atol=0)
 
 
 def test_what_all_workers_write_after_one_has_read_stays():

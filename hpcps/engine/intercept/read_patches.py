@@ -31,7 +31,7 @@ _METHODS = ("state_dict", "load_state_dict", "named_parameters", "train", "_appl
 class _Watchers(threading.local):
     current: ReadWatcher | None = None
     hook: RemovableHandle | None = None
-    once: tuple[Callable[[], None], Set[torch.nn.Module]] | None = None
+    once: tuple[Callable[[], None], Set[torch.nn.Module], bool] | None = None
     note: weakref.WeakMethod[Callable[[torch.nn.Module], None]] | None = None
 
 
@@ -52,9 +52,11 @@ def watch_reads(watcher: ReadWatcher | None) -> None:
         _install()
 
 
-def before_gradients(call: Callable[[], None] | None, modules: Set[torch.nn.Module] = frozenset()) -> None:
+def before_gradients(
+    call: Callable[[], None] | None, modules: Set[torch.nn.Module] = frozenset(), *, in_eval_mode: bool = True
+) -> None:
     """Call a function before this watched thread next runs one of some modules with gradients; None cancels that."""
-    _watchers.once = None if call is None else (call, modules)
+    _watchers.once = None if call is None else (call, modules, in_eval_mode)
 
 
 @contextlib.contextmanager
@@ -96,9 +98,11 @@ def _before_forward(module: torch.nn.Module, _: object) -> None:
         return
     if not torch.is_grad_enabled():
         _watchers.current(module, "forward")
-    elif _watchers.once is not None and not _watchers.once[1].isdisjoint(module.modules()):  # a wrapper may be compiled
-        (call, _), _watchers.once = _watchers.once, None
-        call()
+    elif _watchers.once is not None:
+        call, modules, in_eval_mode = _watchers.once
+        if (in_eval_mode or module.training) and not modules.isdisjoint(module.modules()):  # a wrapper may be compiled
+            _watchers.once = None
+            call()
 
 
 def _watched(original: Callable[..., Any], name: str) -> Callable[..., Any]:

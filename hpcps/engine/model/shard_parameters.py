@@ -33,7 +33,7 @@ logger = logging.getLogger(__name__)
 _SAMPLED_TENSORS = 8
 _SAMPLED_VALUES = 16
 _WATCHED_VALUES = 1024
-_UNDONE_EPS = 4
+_UNDONE_EPS = 2
 """The rounding that is left of a change and its inverse, as of a schedule-free optimizer's ``eval`` and ``train``."""
 _MAX_UNDONE = 8
 """Merges of a shard in a row. With few parameters, a step may undo one by chance."""
@@ -171,8 +171,7 @@ class ShardParameters:
         def restore() -> None:
             for param, before, given in zip(params.values(), own, lent, strict=True):
                 now = param.data.cpu()
-                is_undone = now.dist(given) <= _UNDONE_EPS * torch.finfo(given.dtype).eps * given.norm()
-                param.data.copy_(before if is_undone else before.where(now == given, now))
+                param.data.copy_(before if _is_rounding(now, given) else before.where(now == given, now))
 
         return restore
 
@@ -240,6 +239,12 @@ class ShardParameters:
         chosen = self._params[:: max(1, len(self._params) // _SAMPLED_TENSORS)]
         rows = [param.data[(0,) * (param.dim() - 1)] for param in chosen if param.numel()]
         return [row.reshape(-1)[:_SAMPLED_VALUES] for row in rows]
+
+
+def _is_rounding(now: torch.Tensor, given: torch.Tensor) -> bool:
+    """Every element is judged. A norm of the changes would hide a clamp of a few, above all in 16 bits."""
+    eps = _UNDONE_EPS * torch.finfo(given.dtype).eps
+    return torch.allclose(now, given, rtol=eps, atol=eps * given.abs().mean().nan_to_num().item())
 
 
 def _on_host(param: torch.Tensor) -> torch.Tensor:

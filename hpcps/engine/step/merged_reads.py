@@ -124,8 +124,10 @@ class MergedReads(Pauses):
                 self._is_merged = is_trained
             elif is_trained or (method != "forward" and any(type(each) in self._classes for each in parts)):
                 self.on_read()
-                if not self._is_fetched:  # a script may have no loader, or several steps in a batch
-                    before_gradients(self._give_back, self._trained)
+                # A script may evaluate without no_grad. One that trains in eval mode gives back before its reduction.
+                if not self._is_merged:
+                    end_read = self.begin_pass if self._is_fetched else self._give_back
+                    before_gradients(end_read, self._trained, in_eval_mode=False)
 
     def _on_question(self, question: Pause) -> None:
         self._asked_step = max(self._asked_step, question.step)
