@@ -30,6 +30,8 @@ __all__ = ["Streams"]
 _DEFAULT_LIMIT_BYTES = 16 * MiB
 _NUM_PIECES = NUM_SLOTS // 2
 """Pieces in flight in a lane, at each end. `windows` relies on this bound."""
+_NUM_READS = 16
+"""Posted reads of a stream from one peer. Every poll tests them all, and a large gradient has thousands of chunks."""
 _EAGER_BYTES, _RENDEZVOUS_BYTES = 60 * KiB, 256 * KiB
 """Piece sizes of bulk messages. They flow in both directions at once, and a rendezvous acknowledgement queues behind
 all data that travels in its direction. Open MPI's eager limit over TCP is 64 KiB."""
@@ -66,6 +68,7 @@ class Streams:
         self._local_peers = local_peers
         self._windows = windows
         self._lanes: dict[tuple[int, Tag, bool], PacedQueue] = defaultdict(partial(PacedQueue, _NUM_PIECES))
+        self._reads: dict[tuple[int, Stream], PacedQueue] = defaultdict(partial(PacedQueue, _NUM_READS))
 
     def write(self, rank: int, stream: Stream, buffer: Bytes, done: Done) -> None:
         """See `Transport.write`."""
@@ -74,10 +77,16 @@ class Streams:
 
     def read(self, rank: int, stream: Stream, buffer: Bytes, done: Callable[[int], None]) -> None:
         """See `Transport.read`."""
-        self._requests.add(self._comm.Irecv(buffer, rank, stream), partial(_count, done, stream))
+
+        def start(release: Done) -> None:
+            self._requests.add(self._comm.Irecv(buffer, rank, stream), partial(_count, done, stream, release))
+
+        self._reads[rank, stream].add(1, start)
 
     def cancel_reads(self, stream: Stream) -> None:
         """See `Transport.cancel_reads`."""
+        for rank in range(self._comm.size):
+            self._reads.pop((rank, stream), None)
         self._requests.cancel(lambda then: isinstance(then, partial) and then.func is _count and then.args[1] is stream)
 
     def piece_bytes(self, tag: Tag, num_bytes: int) -> int:
@@ -122,5 +131,6 @@ class Streams:
         then()
 
 
-def _count(done: Callable[[int], None], _: Stream, status: MPI.Status) -> None:
+def _count(done: Callable[[int], None], _: Stream, release: Done, status: MPI.Status) -> None:
+    release()
     done(status.count)

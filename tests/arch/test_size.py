@@ -35,7 +35,7 @@ BUDGETS = {
     "server": 1476,
     "telemetry": 2081,
     "torch": 2429,
-    "transport": 1763,
+    "transport": 1770,
     "worker": 4035,
 }
 """By folder of hpcps/; "." stands for the files at its top."""

@@ -25,6 +25,7 @@ from hpcps.core.config import CommConfig
 from hpcps.core.units import MiB
 from hpcps.errors import ChannelError, DeadlineError
 from hpcps.transport import device_memory, intra_node, mpi
+from hpcps.transport.chunking import countdown
 from hpcps.transport.device_memory import is_built_for_devices
 from hpcps.transport.intra_node import find_intra_node
 from hpcps.transport.messages import ENVELOPE_BYTES
@@ -325,6 +326,38 @@ def test_only_a_merge_waits_while_chunks_of_a_sum_wait(ranks: Ranks, mode: str, 
             push.release()
 
     ranks.play(mode, 1, body)
+
+
+@pytest.mark.mpi(min_size=2)
+def test_many_reads_keep_their_order_and_replace_cancelled_ones(ranks: Ranks) -> None:
+    """There are more of them than are posted at once."""
+    chunks = [random_bytes(FRAME_SIZES[number % len(FRAME_SIZES)], number) for number in range(100)]
+
+    def body(channel: Channel) -> None:
+        transport = channel.transport
+        buffers = [np.zeros_like(chunk) for chunk in chunks]
+
+        def read(done) -> None:
+            for chunk in chunks:
+                transport.read(1, Stream.PUSH, np.empty_like(chunk), print)
+            transport.cancel_reads(Stream.PUSH)
+            count = countdown(len(buffers), done)
+            for buffer in buffers:
+                transport.read(1, Stream.PUSH, buffer, lambda _: count())
+            transport.write(1, Stream.RESPONSE, chunks[1])
+
+        def write(done) -> None:
+            count = countdown(len(chunks), done)
+            for chunk in chunks:
+                transport.write(0, Stream.PUSH, chunk, count)
+
+        if ranks.rank == 0:
+            channel.run(read, "the chunks")
+            assert all(map(np.array_equal, buffers, chunks))
+        elif ranks.rank == 1:
+            channel.run(lambda done: transport.read(0, Stream.RESPONSE, buffers[1], lambda _: write(done)), "the reads")
+
+    ranks.play("messages", 1, body)
 
 
 # --- responses -------------------------------------------------------------------------------------------
