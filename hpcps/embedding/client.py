@@ -34,6 +34,7 @@ from hpcps.embedding.protocol import (
 from hpcps.embedding.rounds import PushRounds
 from hpcps.embedding.row_codec import decode_rows, encode_rows, gradient_codec, rows_bytes
 from hpcps.kernels.reference.rows import Ids
+from hpcps.policy.routing import usable_rates
 from hpcps.protocol.batch_messages import RowMigrationRequest
 from hpcps.protocol.table_spec import TableSpec
 from hpcps.worker.client import WorkerClient
@@ -91,13 +92,13 @@ class RowClient:
         self._num_steps = 0
         facts = client.control.facts
         rates = [facts[server].bytes_per_s for server in sorted(facts)] or [1.0]
-        self._partition = initial_partition(rates)
+        self._partition = initial_partition(usable_rates(rates, client.channel.slowest_link_bytes_per_s))
         self._proposed: Ids | None = None
         """The partition to switch to at the workers' next rendezvous."""
         self._router = None
         if len(self._servers) > 1 and client.rank == client.roles.workers[0]:
             row_bytes = 4 * max((spec.dim for spec in tables), default=0)
-            self._router = RowRouter(client.config.routing, rates, row_bytes=row_bytes)
+            self._router = RowRouter(client.config.routing, rates, self._partition, row_bytes=row_bytes)
         self._pending: dict[int, Request] = {}
         """By request number."""
         self._rounds = PushRounds(client, tables)

@@ -1,4 +1,4 @@
-"""Partitions embedding rows over the servers in proportion to their throughput.
+"""Partitions embedding rows over the servers in proportion to the throughput that their links allow.
 
 Ids are hashed into slots, each of which belongs to one server. The policy that migrates shards also migrates slots.
 """
@@ -51,19 +51,20 @@ class RowRouter:
 
     Args:
         config: the sampling interval, and the gain that a migration must bring.
-        rates: as for `initial_partition`.
+        rates: the servers' throughputs, in bytes per second.
+        partition: the one in use.
         row_bytes: the size of a row.
 
     Attributes:
         responses: the latest of each server, whose counters grow. The caller stores them.
     """
 
-    def __init__(self, config: RoutingConfig, rates: Sequence[float], *, row_bytes: int) -> None:
+    def __init__(self, config: RoutingConfig, rates: Sequence[float], partition: Ids, *, row_bytes: int) -> None:
         self.responses = [RowResponse(number=0)] * len(rates)
         self._interval_steps = config.interval_steps
         self._row_bytes = row_bytes
         config = msgspec.structs.replace(config, min_gain_frac=max(config.min_gain_frac, _MIN_GAIN_FRAC))
-        owners = enumerate(initial_partition(rates).tolist())
+        owners = enumerate(partition.tolist())
         slots = [ShardLoad(key=key, num_bytes=0, load=0.0, server=server) for key, server in owners]
         self._policy = Rebalance(config, [ServerSpeed(byte_s=1 / rate) for rate in rates], slots, unit="slot")
         self._num_steps = 0

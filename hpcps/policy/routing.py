@@ -12,7 +12,7 @@ from hpcps.core.layout import WIRE_DTYPES, Piece, Route, Shard, Space, TensorSpe
 from hpcps.core.units import KiB, MiB, format_bytes
 from hpcps.errors import ConfigError, DataError, PlanError
 
-__all__ = ["HELD_COPIES", "MAX_OWNERS", "PlaceShards", "even_rates", "shard_size"]
+__all__ = ["HELD_COPIES", "MAX_OWNERS", "PlaceShards", "even_rates", "shard_size", "usable_rates"]
 
 MIN_SPREAD_BYTES = 64 * KiB
 """Shards are not cut below this size just to give every server one, because message latency would dominate."""
@@ -54,6 +54,11 @@ def even_rates(rates: Sequence[float]) -> list[float]:
             even[server] = sum(rates[each] for each in similar) / len(similar)
         left = left[len(similar) :]
     return even
+
+
+def usable_rates(rates: Sequence[float], link_bytes_per_s: float) -> list[float]:
+    """Limit server rates to the slowest link, 0 on one host: behind it, a faster CPU is no reason to send more."""
+    return [min(rate, link_bytes_per_s or rate) for rate in rates]
 
 
 def shard_size(model_bytes: int, *, num_workers: int, num_servers: int, link_bytes_per_s: float = 0.0) -> int:

@@ -14,7 +14,7 @@ from hpcps.core.config import RoutingConfig, RunConfig
 from hpcps.core.layout import WIRE_DTYPES, Roles, Route, TensorSpec
 from hpcps.core.units import MiB, format_bytes
 from hpcps.errors import ConfigError, PlanError, version_error
-from hpcps.policy.routing import MAX_OWNERS, PlaceShards, shard_size
+from hpcps.policy.routing import MAX_OWNERS, PlaceShards, shard_size, usable_rates
 from hpcps.protocol.control import RouteChange, ServerFacts
 
 __all__ = ["check_memory", "check_servers", "place_shards", "rerouted", "with_rules"]
@@ -55,8 +55,7 @@ def place_shards(
     return PlaceShards(
         len(roles.servers),
         shard_bytes=shard_bytes,
-        # If links are the bottleneck, a faster CPU is no reason to send a server more.
-        rates=[min(each.bytes_per_s, link_bytes_per_s or each.bytes_per_s) for each in known],
+        rates=usable_rates([each.bytes_per_s for each in known], link_bytes_per_s),
         servers=() if roles.is_single_process else config.routing.servers,
         memory=[each.memory_bytes for each in known],
         # The values and an incoming gradient; older values that are still being read, if steps do not wait for their
