@@ -1,4 +1,4 @@
-"""Rows migrate between servers without changing the result."""
+"""Rows start where the links allow, and migrate between servers without changing the result."""
 
 from __future__ import annotations
 
@@ -6,14 +6,32 @@ import re
 from collections.abc import Callable
 from contextlib import nullcontext
 
+import numpy as np
 import pytest
 import torch
 from embedding_scripts import BATCH, DIM, IDS, NUM_ROWS, TARGETS, WEIGHTS, Net, optimizer_of
 from ranks import Outcome, run_ranks
 
 import hpcps.torch as ht
+from hpcps.comm.channel import Channel
 from hpcps.core.config import EmulateConfig, RoutingConfig, RunConfig, TablesConfig
+from hpcps.embedding.client import RowClient
 from hpcps.runtime.job import Job
+
+
+@pytest.mark.parametrize(("link", "fractions"), [(0.0, [0.75, 0.25]), (1e10, [0.75, 0.25]), (1e7, [0.5, 0.5])])
+def test_behind_a_slow_link_a_faster_server_gets_no_more_rows(monkeypatch, link: float, fractions: list[float]) -> None:
+    def worker(job):
+        model = torch.nn.Sequential(ht.ServerEmbedding(9, 2), torch.nn.Linear(2, 1))
+        ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.01), model, job)
+        model(torch.arange(9))
+
+    found, send = [], RowClient.send_partition
+    monkeypatch.setattr(RowClient, "send_partition", lambda self: found.append(self._partition) or send(self))
+    monkeypatch.setattr(Channel, "slowest_link_bytes_per_s", link)
+    config = RunConfig(emulate=EmulateConfig(server_bytes_per_s=(3e9, 1e9)))
+    run_ranks(worker, num_workers=1, num_servers=2, config=config)
+    assert (np.bincount(found[0]) / found[0].size).tolist() == fractions
 
 
 @pytest.mark.slow

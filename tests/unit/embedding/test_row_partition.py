@@ -4,13 +4,8 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-import torch
-from ranks import run_ranks
 
-import hpcps.torch as ht
-from hpcps.comm.channel import Channel
-from hpcps.core.config import EmulateConfig, RoutingConfig, RunConfig
-from hpcps.embedding.client import RowClient
+from hpcps.core.config import RoutingConfig
 from hpcps.embedding.partition import RowRouter, initial_partition, owners_of
 from hpcps.embedding.protocol import RowResponse
 
@@ -41,21 +36,6 @@ def propose(*samples: tuple[float, ...], step_s: float = 0.1, num_stored: int = 
 )
 def test_the_first_cut_follows_rates_that_differ(rates: list[float], fractions: list[float]) -> None:
     assert fractions_of(initial_partition(rates)) == fractions
-
-
-@pytest.mark.parametrize(("link", "fractions"), [(0.0, [0.75, 0.25]), (1e10, [0.75, 0.25]), (1e7, [0.5, 0.5])])
-def test_behind_a_slow_link_a_faster_server_gets_no_more_rows(monkeypatch, link: float, fractions: list[float]) -> None:
-    def worker(job):
-        model = torch.nn.Sequential(ht.ServerEmbedding(9, 2), torch.nn.Linear(2, 1))
-        ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.01), model, job)
-        model(torch.arange(9))
-
-    found, send = [], RowClient.send_partition
-    monkeypatch.setattr(RowClient, "send_partition", lambda self: found.append(self._partition) or send(self))
-    monkeypatch.setattr(Channel, "slowest_link_bytes_per_s", link)
-    config = RunConfig(emulate=EmulateConfig(server_bytes_per_s=(3e9, 1e9)))
-    run_ranks(worker, num_workers=1, num_servers=2, config=config)
-    assert fractions_of(found[0]) == fractions
 
 
 @pytest.mark.parametrize("step", [1, 2, 256, 65536, 1_000_003])
