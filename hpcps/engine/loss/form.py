@@ -100,12 +100,14 @@ class LossForm(NamedTuple):
         return _tensors([constant for each in self.terms if each.is_sum for constant in each.term.multipliers])
 
 
-def describe_loss(terms: Sequence[LossTerm], samples: int | None) -> LossForm:
+def describe_loss(terms: Sequence[LossTerm], samples: int | None, *, knows_totals: bool) -> LossForm:
     """Classify a loss.
 
     Args:
         terms: the terms of the loss.
         samples: the local batch size; None if the script makes its own batches.
+        knows_totals: the script has summed a number over the workers, so a factor of the loss may be its own weight.
+            Otherwise a factor is taken for a constant, as a divisor is, and refused if it differs between members.
     """
     penalties = [term for term in terms if term.kind is TermKind.PARAMETERS]
     parts: list[list[LossTerm]] = []
@@ -129,7 +131,7 @@ def describe_loss(terms: Sequence[LossTerm], samples: int | None) -> LossForm:
         described.append(found)
     if all(each.is_sum for each in described):
         return LossForm(kind=LossKind.SUM, terms=described, penalties=penalties)
-    is_counted = not factors and all(each.is_counted for each in described)
+    is_counted = not (factors and knows_totals) and all(each.is_counted for each in described)
     rows = samples or (own[0].shape or (0,))[0]
     return LossForm(
         kind=LossKind.COUNTED if is_counted else LossKind.MEAN,

@@ -191,7 +191,8 @@ class LossWeights:
             terms = [term for loss, gradient in given for term in read_terms(loss, self._multiplier(gradient))]
         except RuntimeError:  # the graph is freed or modified, which backward will report
             return
-        form = describe_loss(terms, int(batch.samples) if batch.batch_id else None)
+        samples = int(batch.samples) if batch.batch_id else None
+        form = describe_loss(terms, samples, knows_totals=self._worker.batch.has_summed)
         # The script may divide a sum's gradient by its batch size, or sum the same gathered rows on all workers.
         gathered = (self._worker.batch.num_gathered or -1,)
         sums = [each for each in form.terms if each.is_sum and (each.term.shape[:1] == gathered or not is_hooked)]

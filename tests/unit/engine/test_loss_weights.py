@@ -21,6 +21,7 @@ from hpcps.core.config import CapacityConfig, RunConfig, StalenessConfig, Window
 from hpcps.engine.reduce.chunk_reducer import ChunkReducer
 from hpcps.errors import DataError
 from hpcps.runtime.job import Job
+from hpcps.worker.control_flow import CountExchange
 from hpcps.worker.loss_checks import REFUSALS, Finding
 
 BATCH, LENGTH, CLASSES = 12, 10, 3
@@ -187,6 +188,7 @@ REFUSED: dict[str, tuple[Loss, Finding]] = {
     "root": (lambda m, x, y: mse_loss(m(x), x[..., :3]).sqrt(), Finding.UNKNOWN),
     "mean times samples": (lambda m, x, y: labels(m, x, y) * len(x), Finding.TIMES_SAMPLES),
     "mean times its fraction": (lambda m, x, y: labels(m, x, y) * (len(x) / BATCH), Finding.MISFIT),
+    "mean times its count": (lambda m, x, y: tokens(m, x, y) * int((y >= 0).sum()), Finding.MISFIT),
     "a mean beside each sample": (lambda m, x, y: (tokens(m, x, y) + m(x).square()).mean(), Finding.UNKNOWN),
     "learned weights": (
         lambda m, x, y: (m.bias[:2].exp() * torch.stack([tokens(m, x, y), labels(m, x, y)])).mean(),
@@ -253,6 +255,12 @@ def test_a_single_worker_is_plain_pytorch() -> None:
     for loss in (tokens, REFUSED["root"][0]):
         (found,) = run_ranks(lambda job, loss=loss: train(job, loss), num_workers=1).results
         assert torch.equal(found, train(None, loss))
+
+
+@pytest.mark.parametrize("name", ["ignore_index", "divided by a constant", "constant factor"])
+def test_a_loss_with_one_count_waits_for_no_other_worker(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(CountExchange, "exchange")
+    assert_exact(EXACT[name])
 
 
 def test_a_script_that_weights_its_loss_is_not_weighted_twice() -> None:
