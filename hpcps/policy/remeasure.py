@@ -2,8 +2,9 @@
 
 The rounds of training show for free when a measurement may be worthwhile. A link change affects both the duration of
 the exchange and the wait for it after backward. Either one alone also varies with the local batch sizes, so both must
-move in the same direction. The interval between measurements is a multiple of their duration, which bounds their cost.
-A change that backward hides completely goes unnoticed, but then no step waits for it.
+move in the same direction. TCP and other programs cause such changes for a few rounds too, so a change must last until
+it has added up to the duration of a measurement. The interval between measurements is a multiple of that duration,
+which bounds their cost. A change that backward hides goes unnoticed, but then no step waits for it.
 """
 
 from __future__ import annotations
@@ -20,9 +21,9 @@ WAIT_STEP_FRAC = 0.1
 """Minimum change in the wait, as a fraction of a step."""
 TRANSFER_FACTOR = 1.25
 """Minimum factor by which the duration of the exchange must change."""
-FIRST_INTERVAL, LONGEST_INTERVAL = 10.0, 400.0
-"""Interval between measurements, in multiples of a measurement's duration. It doubles while no change is found. After
-the longest interval, links are remeasured even without a symptom, provided that steps wait for the exchange.
+SHORTEST_INTERVAL, LONGEST_INTERVAL = 10.0, 400.0
+"""Interval between measurements, in multiples of a measurement's duration. After the longest, links are remeasured
+even without a symptom, provided that steps wait for the exchange.
 """
 
 
@@ -41,13 +42,13 @@ class RemeasureLinks:
         self._rounds: deque[RoundTimes] = deque(maxlen=KEPT_ROUNDS)
         self._before: RoundTimes | None = None
         self._measured_s = self._cost_s = 0.0
-        self._interval = FIRST_INTERVAL
+        self._changed_s = 0.0
+        """The sum of the changes in the wait, over the consecutive rounds that show a change."""
 
-    def note_measured(self, *, now_s: float, cost_s: float, changed: bool) -> None:
-        """Record a link measurement and whether any rate changed."""
+    def note_measured(self, *, now_s: float, cost_s: float) -> None:
+        """Record a link measurement."""
         self._measured_s = now_s
         self._cost_s = cost_s
-        self._interval = FIRST_INTERVAL if changed else min(LONGEST_INTERVAL, 2 * self._interval)
         self.note_plan()
 
     def note_plan(self) -> None:
@@ -66,6 +67,8 @@ class RemeasureLinks:
         if elapsed >= LONGEST_INTERVAL and now.wait_s > WAIT_STEP_FRAC * now.step_s:
             return True
         longer, shorter = (now, before) if now.wait_s > before.wait_s else (before, now)
-        has_wait_changed = longer.wait_s - shorter.wait_s > WAIT_STEP_FRAC * min(now.step_s, before.step_s)
+        change_s = longer.wait_s - shorter.wait_s
+        has_wait_changed = change_s > WAIT_STEP_FRAC * min(now.step_s, before.step_s)
         has_transfer_changed = longer.transfer_s > TRANSFER_FACTOR * shorter.transfer_s
-        return has_wait_changed and has_transfer_changed and elapsed >= self._interval
+        self._changed_s = self._changed_s + change_s if has_wait_changed and has_transfer_changed else 0.0
+        return self._changed_s > self._cost_s and elapsed >= SHORTEST_INTERVAL

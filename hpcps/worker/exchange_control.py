@@ -26,7 +26,6 @@ from hpcps.exchange.planner import Topology, make_collective_plan, make_plan, vo
 from hpcps.policy.chunk_placement import HostRates, Placement
 from hpcps.policy.cost_model import ring_seconds
 from hpcps.policy.remeasure import KEPT_ROUNDS, RemeasureLinks, RoundTimes
-from hpcps.policy.routing import SIMILAR_FACTOR
 from hpcps.transport.base import NO_BYTES
 from hpcps.worker.client import Array, WorkerClient
 from hpcps.worker.paths import ExchangeUse
@@ -222,13 +221,10 @@ class ExchangeControl:
 
     def _measure(self, *, is_new: bool) -> None:
         links = self._client.links
-        known = [] if is_new else [each.link_bytes_per_s for each in self._rates]
         self._has_links = links.has_links(self._topology)
         self._rates = links.rates(self._topology, again=not is_new, reports=not self._is_pushed)
         if self._has_links:
-            pairs = zip(known, (each.link_bytes_per_s for each in self._rates), strict=False)
-            changed = is_new or any(max(a / b, b / a) > SIMILAR_FACTOR for a, b in pairs)
-            self._remeasure.note_measured(now_s=time.monotonic(), cost_s=links.cost_s, changed=changed)
+            self._remeasure.note_measured(now_s=time.monotonic(), cost_s=links.cost_s)
 
     # --- codecs ----------------------------------------------------------------------------------------
 

@@ -113,9 +113,9 @@ def test_compression_gives_fewer_chunks_instead_of_smaller_messages(codec: str, 
     assert {chunk.aggregator for chunk in plan.chunks} == set(range(8))
 
 
-def asks(monitor: RemeasureLinks, transfer_s: float, wait_s: float, *, now_s: float) -> bool:
+def asks(monitor: RemeasureLinks, transfer_s: float, wait_s: float, *, now_s: float, num_rounds: int = 20) -> bool:
     times = RoundTimes(transfer_s=transfer_s, wait_s=wait_s, step_s=0.3 + wait_s)
-    return [monitor.decide(times, now_s=now_s) for _ in range(KEPT_ROUNDS)][-1]
+    return any(monitor.decide(times, now_s=now_s) for _ in range(num_rounds))
 
 
 @pytest.mark.parametrize(
@@ -131,16 +131,18 @@ def asks(monitor: RemeasureLinks, transfer_s: float, wait_s: float, *, now_s: fl
 )
 def test_when_links_are_measured_again(transfer_s: float, wait_s: float, now_s: float, expected: bool) -> None:
     monitor = RemeasureLinks()
-    monitor.note_measured(now_s=0.0, cost_s=1.0, changed=True)
+    monitor.note_measured(now_s=0.0, cost_s=1.0)
     assert not asks(monitor, 0.3, 0.1, now_s=1.0)
     assert asks(monitor, transfer_s, wait_s, now_s=now_s) == expected
 
 
-def test_measurements_that_find_nothing_become_rarer() -> None:
+def test_slow_rounds_start_a_measurement_only_once_they_have_cost_as_much() -> None:
     monitor = RemeasureLinks()
-    monitor.note_measured(now_s=0.0, cost_s=1.0, changed=False)
-    asks(monitor, 0.3, 0.1, now_s=1.0)
-    assert [asks(monitor, 0.6, 0.4, now_s=now_s) for now_s in (15.0, 21.0)] == [False, True]
+    monitor.note_measured(now_s=0.0, cost_s=1.0)
+    for _ in range(10):
+        assert not asks(monitor, 0.1, 0.02, now_s=20.0)
+        assert not asks(monitor, 0.16, 0.08, now_s=20.0, num_rounds=8)
+    assert asks(monitor, 2.0, 1.9, now_s=20.0, num_rounds=KEPT_ROUNDS)
 
 
 INT8 = CompressionConfig(rules=("*=int8",))
