@@ -36,6 +36,9 @@ WAITING := -n 4 --dist worksteal
 # state machines, policies and settings, as tests/arch/layers.py lists them
 PURE = $(shell $(PY) tests/arch/layers.py)
 COVERAGE_MIN := 99
+# tests that run whole jobs in one process: tracing would make them, and tests/prop, twice as slow; the others cover the
+# pure modules
+JOBS := $(shell grep -rl --include='test_*.py' -e run_ranks -e ddp_ranks tests/unit | sort)
 # the folders of test-pure beside tests/unit
 WITHOUT_MPI := tests/arch tests/docs tests/prop tests/native tests/gpu tests/release
 # their files that gpu-compile and asan run
@@ -133,16 +136,16 @@ test-full: venv ## the whole suite: every test, the sanitizers, and as root the 
 	    trap 'kill -- -$$slurm' INT TERM; $(MAKE) --no-print-directory test-programs; code=$$?; \
 	    wait $$slurm || code=1; cat $(REPORTS)/slurm.log; exit $$code
 
-# Tests without MPI. Together with slow tests, the unit tests are left to the coverage gate.
+# Tests without MPI. Together with slow tests, the unit tests that run no job are left to the coverage gate.
 test-pure: build $(if $(filter no,$(SLOW)),,coverage)
 	@mkdir -p $(REPORTS)
-	$(ONE_THREAD) $(PYTEST) $(SIDE_BY_SIDE) $(if $(filter no,$(SLOW)),tests/unit) $(WITHOUT_MPI) \
+	$(ONE_THREAD) $(PYTEST) $(SIDE_BY_SIDE) $(if $(filter no,$(SLOW)),tests/unit,$(JOBS)) $(WITHOUT_MPI) \
 	    $(OWN_VERBS:%=--ignore=%) --junitxml=$(REPORTS)/pure.xml
 
-coverage: build ## every unit test; without the ranks of whole jobs, they must cover 99 % of the pure modules
+coverage: build ## every unit test that runs no whole job; they must cover 99 % of the pure modules
 	@mkdir -p $(REPORTS)
 	$(ONE_THREAD) COVERAGE_FILE=$(REPORTS)/coverage $(PY) -m pytest $(SIDE_BY_SIDE) tests/unit \
-	    --cov=hpcps --cov-report= --junitxml=$(REPORTS)/coverage.xml
+	    $(JOBS:%=--ignore=%) --cov=hpcps --cov-report= --junitxml=$(REPORTS)/coverage.xml
 	COVERAGE_FILE=$(REPORTS)/coverage $(PY) -m coverage report --include='$(PURE)' --precision=1 --fail-under=$(COVERAGE_MIN)
 
 test-device: build .mock-device # tests on a GPU or the mock device; the soak adds two other delays of its streams

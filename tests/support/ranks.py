@@ -228,9 +228,6 @@ def run_ranks(
     gc.disable()
     before = threading.excepthook
     threading.excepthook = lambda args: group.fail(args.exc_value or RuntimeError("a thread failed"))
-    # Coverage would make a job twice as slow, and the pure modules must be covered without one.
-    tracer = threading.gettrace()
-    threading.settrace(None)
     try:
         for index, loop in enumerate(loops):
             group.start(f"server-{index}", serve(loop))
@@ -241,7 +238,6 @@ def run_ranks(
         network.stop()
         WorkerUpdate.apply = apply
         threading.excepthook = before
-        threading.settrace(tracer)
         gc.enable()
     if group.errors:
         raise group.errors[0]
