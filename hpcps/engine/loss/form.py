@@ -1,8 +1,9 @@
 """Classifies a loss by its terms: a mean, a mean over counted targets, a sum, or unknown. It reads no device value.
 
-The kind depends on the structure of the graph, so that all workers find the same one. The exception is a sum that is
-divided by a number: it is a mean if that number is the local batch size, and both outcomes give the same weight. A
-constant may equal that size too, which only other sizes can rule out (``worker/loss_checks.py``).
+The kind depends on the structure of the graph and on whether the script has called ``job.sum``, which is collective,
+so all workers find the same one. The exception is a sum that is divided by a number: it is a mean if that number is the
+local batch size, and both outcomes give the same weight. A constant may equal that size too, which only other sizes can
+rule out (``worker/loss_checks.py``).
 """
 
 from __future__ import annotations
